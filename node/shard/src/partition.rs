@@ -11,6 +11,7 @@ mod delivery;
 pub(crate) mod feeders;
 mod kept_records;
 pub(crate) mod key_purge;
+pub(crate) mod leases;
 mod memory;
 pub(crate) mod prepared;
 pub mod read_failures;
@@ -30,6 +31,7 @@ use deadlines::{LeaseExpiryTimers, PartitionTimer};
 use dedup::DedupState;
 use delivery::Delivery;
 use feeders::ChildFeeders;
+use leases::LeaseCell;
 use memory::TableAccount;
 use narad_base::boards::ReadinessMark;
 use narad_base::clock::mono_ms;
@@ -74,8 +76,7 @@ pub(crate) struct Partition {
     pub(crate) opened_at: Instant,
     pub(crate) ctx: Arc<NodeContext>,
     pub(crate) signals: SharedShardHandles,
-    /// After a move, the lease table outlives the partition until it has been handed over.
-    pub(crate) leases: Rc<RefCell<LeaseTable>>,
+    pub(crate) leases: LeaseCell,
     pub(crate) appends: Appends,
     pub(crate) delivery: Delivery,
     pub(crate) claims: RedriveClaims,
@@ -127,7 +128,7 @@ impl Partition {
             signals,
             saving: TableSaving::new(ctx.clone(), leases.awaits_handover()),
             delivery: Delivery::new(leases.replaced_count()),
-            leases: Rc::new(RefCell::new(leases)),
+            leases: LeaseCell::new(leases),
             appends: Appends::new(marked_opened),
             claims: RedriveClaims::default(),
             source: MoveSource::new(source),
@@ -183,30 +184,29 @@ impl Partition {
             self.appends.mark_opened();
         }
 
+        let change = self.change_leases();
         if let Some(topic) = state.topics.get(&self.key().topic) {
             self.log
                 .set_size_limit(topic.settings.retention_bytes.map(SizeLimit));
-            self.leases
-                .borrow_mut()
-                .set_rate(topic.rate_share(self.key().partition), mono_ms());
+            let rate_share = topic.rate_share(self.key().partition);
+            change.table().set_rate(rate_share, mono_ms());
             let policy = topic.delivery_policy();
             if self.leases.borrow().policy().paused && !policy.paused {
-                self.leases.borrow_mut().await_rate_window(mono_ms());
+                change.table().await_rate_window(mono_ms());
             }
             if self.leases.borrow().policy() != policy {
-                self.leases.borrow_mut().set_policy(policy);
+                change.table().set_policy(policy);
                 self.delivery.forget_ready_since();
                 self.start_lease_table_indexing();
             }
-            self.on_lease_table_changed();
         }
 
         // Without a move, no target will ask for the lease table's changes.
         if epoch_assignment.is_some_and(|assignment| assignment.target.is_none()) {
-            self.leases
-                .borrow_mut()
-                .stop_tracking_changes(LeaseUpdateReceiver::Target);
+            let receiver = LeaseUpdateReceiver::Target;
+            change.table().stop_tracking_changes(receiver);
         }
+        drop(change);
 
         self.step_move_source(MoveSourceInput::AssignmentApplied {
             index: state.applied,
@@ -300,11 +300,8 @@ impl Partition {
             self.ctx.metrics.expired_delayed_records.inc_by(not_due);
             tracing::warn!(copy = %self.copy, records = not_due, "the topic's retention_bytes has deleted delayed records before they were due");
         }
-        let unacked = self.leases.borrow_mut().mark_done_below(start);
-        if unacked > 0 {
-            self.ctx.metrics.expired_records.inc_by(unacked);
-            self.signals.flow.expired.update(|sum| sum + unacked);
-            self.on_lease_table_changed();
-        }
+        let unacked = self.change_leases().table().mark_done_below(start);
+        self.ctx.metrics.expired_records.inc_by(unacked);
+        self.signals.flow.expired.update(|sum| sum + unacked);
     }
 }

@@ -110,18 +110,41 @@ impl Standby {
     ) -> bool {
         let is_taken =
             self.stream.accept_response(call) || self.table.is_off(Mutation::LateAnswerApplied);
-        if is_taken {
-            let ignores_keys = self.table.is_off(Mutation::LeasedStaysDeliverable);
-            let leases = &mut self.table.leases;
-            let policy = leases.policy();
-            let ordered = policy.ordered && !ignores_keys;
-
-            leases.set_policy(DeliveryPolicy { ordered, ..policy });
+        let apply = |leases: &mut LeaseTable, update: &LeaseTableUpdate| {
             leases.apply_sync_update(update, Offset(u64::MAX), now, 0);
-            leases.set_policy(policy);
+        };
+
+        if is_taken && self.table.is_off(Mutation::LeasedStaysDeliverable) {
+            // The key index still hears of the records that are done.
+            let leases = &mut self.table.leases;
+            leases.mark_done_below(update.frontier);
+            for change in &update.changes {
+                let part = LeaseTableUpdate {
+                    changes: vec![change.clone()],
+                    ..update.clone()
+                };
+                match change {
+                    JobStateChange::Job(_) => leases.without_order(|leases| apply(leases, &part)),
+                    JobStateChange::Done(_) | JobStateChange::Reason(..) => apply(leases, &part),
+                }
+            }
+        } else if is_taken {
+            apply(&mut self.table.leases, update);
         }
         is_taken
     }
+}
+
+/// Whether a consume would get a record. It would first end the overdue leases, which a check must
+/// not do to the table itself.
+pub(crate) fn would_deliver(leases: &LeaseTable, now: MonoMs, hwm: Offset) -> bool {
+    if leases.next_expiry().is_none_or(|at| at > now) {
+        return leases.has_deliverable_record(now, hwm);
+    }
+
+    let mut expired = leases.clone();
+    expired.expire(now);
+    expired.has_deliverable_record(now, hwm)
 }
 
 impl Table {
@@ -249,16 +272,14 @@ impl Table {
     }
 
     fn next_update(&mut self, follower: LeaseUpdateReceiver, now: MonoMs) -> LeaseTableUpdate {
-        let policy = self.leases.policy();
-        if follower == LeaseUpdateReceiver::Journal && self.is_off(Mutation::JournalSkipsAhead) {
-            let ordered = false;
-            self.leases.set_policy(DeliveryPolicy { ordered, ..policy });
-        }
-
-        let mut update = self
-            .leases
-            .next_sync_update_limited(follower, now, UPDATE_ENTRIES_MAX);
-        self.leases.set_policy(policy);
+        let next = |leases: &mut LeaseTable| {
+            leases.next_sync_update_limited(follower, now, UPDATE_ENTRIES_MAX)
+        };
+        let is_journal = follower == LeaseUpdateReceiver::Journal;
+        let mut update = match is_journal && self.is_off(Mutation::JournalSkipsAhead) {
+            true => self.leases.without_order(next),
+            false => next(&mut self.leases),
+        };
 
         if self.is_off(Mutation::UnlistedIsDone)
             && let Some(JobStateChange::Job(first)) = update.changes.first().cloned()

@@ -7,9 +7,10 @@
 use crate::hash::Hash128;
 use crate::keyed::{Event, KeyedPartition, SCENARIOS, TICK_MS};
 use crate::search::explore_by;
-use narad_core::ids::{Offset, WallMs};
+use narad_core::ids::{MonoMs, Offset, WallMs};
 use narad_core::leases::{
-    Arrival, Backoff, DeliveryPolicy, JobState, KeyHash, KeySummary, OffsetRange, Settle,
+    Arrival, Backoff, DeliveryPolicy, JobState, KeyHash, KeySummary, OffsetRange, ReserveRequest,
+    Settle,
 };
 
 /// One rule that does not hold.
@@ -120,6 +121,14 @@ impl State {
         bound.is_some_and(|bound| self.job_count(key, JobState::InFlight) >= bound as usize)
     }
 
+    /// A table asks for the keys of its leases before any others.
+    fn lacks_lease_keys(&self) -> bool {
+        let table = &self.partition.table;
+        let mut leases = table.list_leased_jobs(Offset(0), MonoMs(0));
+        let wanted = table.jobs_to_index(MonoMs(0), 0);
+        wanted.is_some_and(|wanted| leases.any(|lease| lease.offset == wanted.from))
+    }
+
     /// Runs `work` as if the topic had no bound.
     fn without_bound<T>(&mut self, work: impl FnOnce(&mut KeyedPartition) -> T) -> T {
         let policy = self.partition.table.policy();
@@ -138,7 +147,7 @@ impl State {
         while is_indexed && self.off != Some(Mutation::IndexStopsEarly) && self.partition.index() {}
 
         loop {
-            let lacks_keys = self.partition.table.unindexed_leases().next().is_some();
+            let lacks_keys = self.lacks_lease_keys();
             let lease = match lacks_keys && self.off == Some(Mutation::LeaseKeysAreNotAwaited) {
                 true => {
                     self.without_bound(|partition| partition.index().then(|| partition.lease())?)
@@ -189,7 +198,9 @@ impl State {
             let mut ranges = vec![OffsetRange::single_offset(leased)];
             let hwm = partition.hwm();
             let now = partition.now();
-            partition.table.reserve_ahead(&mut ranges, now, hwm, 1);
+            partition
+                .table
+                .reserve_ahead(&mut ranges, ReserveRequest::new(now, hwm, 1));
             ranges.len() > 1
         };
 

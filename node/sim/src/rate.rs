@@ -12,7 +12,7 @@ use crate::partition::{End, Event, Partition, Settings, Side, Way};
 use crate::search::{Feature, Found, Offers, Suite, search};
 use narad_core::consumers::LeaseHolderHash;
 use narad_core::ids::{MonoMs, Nonce, Offset};
-use narad_core::leases::{LeaseTable, RateShare, Readiness, Settle};
+use narad_core::leases::{LeaseTable, Purpose, RateShare, Readiness, ReserveRequest, Settle};
 use narad_core::meta::{Rate, RateUnit};
 
 /// Each of the topic's partitions gets a token every [`TOKEN_MS`], and has a burst of one.
@@ -175,18 +175,16 @@ impl Model {
     fn redrive(&mut self) {
         let now = self.now();
         let hwm = Offset(self.partition.owner.copy.hwm);
-        let grant = match self.partition.is_off(Mutation::RedriveSpends) {
-            true => LeaseTable::grant_to_holder,
-            false => LeaseTable::grant_for_redrive,
+        let is_redrive = !self.partition.is_off(Mutation::RedriveSpends);
+        let request = ReserveRequest {
+            purpose: Purpose::Redrive,
+            ..ReserveRequest::new(now, hwm, 1)
         };
-        let offset = self.table().reserve_for_redrive(now, hwm, 1, true)[0].from;
-        let lease = grant(
-            self.table(),
-            LeaseHolderHash::default(),
-            offset,
-            now,
-            VISIBILITY_MS,
-        );
+        let offset = self.table().reserve(request)[0].from;
+        let holder = LeaseHolderHash::default();
+        let lease = self
+            .table()
+            .grant_to_holder(holder, offset, now, VISIBILITY_MS, is_redrive);
         self.leases.extend(lease.map(|lease| (offset, lease.nonce)));
     }
 

@@ -317,9 +317,8 @@ impl Feature for Node {
 
     fn audit(&self) -> Result<(), Violation> {
         for (at, partition) in self.partitions.iter().enumerate() {
-            let has_record = partition
-                .table
-                .has_deliverable_record(self.now, partition.hwm);
+            let has_record =
+                crate::delivery::would_deliver(&partition.table, self.now, partition.hwm);
             let idles = |(consumer, state): (usize, &Consumer)| {
                 matches!(state, Consumer::Parked(_)) && can_take(consumer, at)
             };

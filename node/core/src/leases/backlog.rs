@@ -1,8 +1,8 @@
 //! Read-only queries of a lease table.
 
-use super::follow::UnfinishedEntry;
+use super::jobs::Entry;
 use super::schedule::UNKNOWN_DUE_TIME;
-use super::{END, LeaseTable, OffsetRange, WaitingJobs};
+use super::{END, LeaseTable, OffsetRange, Queue, WaitingJobs};
 use crate::defaults::{ACKED_AHEAD_MAX, WAITING_RECORDS_MAX};
 use crate::ids::{MonoMs, Offset};
 use alloc::vec::Vec;
@@ -109,18 +109,16 @@ pub fn are_valid_acked_ranges(ranges: &[OffsetRange], end: Offset) -> bool {
 impl LeaseTable {
     /// The contiguous range of never-delivered records that starts at `from`. It may be empty.
     pub fn undelivered_range_from(&self, from: Offset) -> OffsetRange {
-        let unseen = self
-            .unseen
-            .ranges_from(from)
-            .next()
-            .filter(|run| run.from <= from);
-        let to = unseen.map_or(from, |run| run.to);
-        OffsetRange { from, to }
+        let fresh = self
+            .jobs
+            .fresh_range_from(from)
+            .filter(|it| it.from <= from);
+        fresh.unwrap_or(OffsetRange { from, to: from })
     }
 
     /// The done ranges above the frontier, in offset order.
     pub fn done_ranges(&self) -> impl Iterator<Item = OffsetRange> {
-        gaps(self.ack_frontier(), self.unfinished_entries_from(Offset(0)))
+        gaps(self.ack_frontier(), self.jobs.entries_from(Offset(0)))
     }
 
     /// The first acked ranges above the frontier ([`Self::done_ranges`]), as many as a move's
@@ -129,7 +127,7 @@ impl LeaseTable {
         if self.done_count_above_frontier() == 0 {
             return Vec::new();
         }
-        let entries = self.unfinished_entries_from(Offset(0)).take(ENTRIES_MAX);
+        let entries = self.jobs.entries_from(Offset(0)).take(ENTRIES_MAX);
         let ranges = gaps(self.ack_frontier(), entries);
         ranges.take(ACKED_AHEAD_MAX).collect()
     }
@@ -143,14 +141,12 @@ impl LeaseTable {
 
     /// The number of done records above the frontier.
     pub fn done_count_above_frontier(&self) -> u64 {
-        END.0 - self.ack_frontier().0 - self.unseen.offset_count() - self.tracked_job_count() as u64
+        END.0 - self.ack_frontier().0 - self.jobs.unfinished_offset_count()
     }
 
     /// The records of a range that are not done, in offset order.
     pub fn unfinished_ranges(&self, within: OffsetRange) -> impl Iterator<Item = OffsetRange> {
-        let runs = self
-            .unfinished_entries_from(within.from)
-            .map(UnfinishedEntry::offset_range);
+        let runs = self.jobs.entries_from(within.from).map(Entry::range);
         let runs = runs.take_while(move |run| run.from < within.to);
         runs.map(move |run| OffsetRange {
             to: run.to.min(within.to),
@@ -160,35 +156,45 @@ impl LeaseTable {
 
     /// The number of records below `end` that are not done.
     pub fn unfinished_count_below(&self, end: Offset) -> u64 {
-        self.unfinished_count_within(OffsetRange {
-            from: Offset(0),
-            to: end,
-        })
+        self.unfinished_count_within(OffsetRange::below(end))
     }
 
     /// Why records below `hwm` are not delivered now. Call [`Self::expire`] first. The age leaves
     /// out [fresh records](Self::first_undelivered), whose times are in the log.
     pub fn backlog_breakdown(&self, now: MonoMs, hwm: Offset) -> Backlog {
+        let retries = &self.jobs[Queue::Waiting];
+        let timed = &self.jobs[Queue::Scheduled];
         let scheduled = self.not_due_count_below(END, now);
-        let delayed = self.waiting.count_not_due(now, END) + scheduled;
+        let delayed = retries.count_not_due(now, END) + scheduled;
         let last_dues =
-            [&self.waiting, &self.scheduled, &self.later].map(WaitingJobs::last_due_time);
+            [retries, timed, self.jobs.fresh_due_times()].map(WaitingJobs::last_due_time);
         let last_due = last_dues.into_iter().flatten().max().unwrap_or(now);
 
-        let lined_up = self.lines.as_ref().map(|_| &self.behind);
-        let first_dues = [&self.waiting, &self.scheduled].into_iter().chain(lined_up);
-        let first_due = first_dues
-            .filter_map(WaitingJobs::first_due_time)
-            .filter(|due| *due != UNKNOWN_DUE_TIME)
-            .min();
+        let of_keys = self.order.index().map(|it| it.backlog(self.view(), now));
+        let (behind_key, parked_since) = of_keys.unwrap_or_default();
+        let first_dues = [
+            retries.first_due_time(),
+            timed.first_due_time(),
+            parked_since,
+        ];
+        let first_dues = first_dues.into_iter().flatten();
+        let first_due = first_dues.filter(|due| *due != UNKNOWN_DUE_TIME).min();
 
-        let last_expiry = self.expiry.last().map_or(now, |(expiry, _)| *expiry);
-        let oldest_grant = self.held.values().filter_map(|held| held.since).min();
-        let behind_key = self.behind_key_count(now);
+        let last_expiry = self
+            .jobs
+            .expiries()
+            .last()
+            .map_or(now, |(expiry, _)| *expiry);
+        let oldest_grant = self
+            .jobs
+            .held()
+            .values()
+            .filter_map(|held| held.since)
+            .min();
 
         let mut backlog = Backlog {
             acked_ahead: self.done_count_above_frontier(),
-            in_flight: self.expiry.len() as u64,
+            in_flight: self.jobs.expiries().len() as u64,
             in_flight_for_ms: last_expiry.since(now),
             delayed,
             delayed_for_ms: last_due.since(now),
@@ -196,17 +202,16 @@ impl LeaseTable {
             blocked: behind_key,
             blocked_by: (behind_key > 0).then_some(Block::Key),
             behind_key,
-            spent: self.exhausted.len() as u64,
+            spent: self.jobs[Queue::Exhausted].len() as u64,
             duplicates: 0,
             pinned_bytes: 0,
             oldest_lease_ms: oldest_grant.map_or(0, |since| now.since(since)),
             oldest_ready_ms: first_due.map_or(0, |due| now.since(due)),
         };
 
-        // The unseen ranges include all future offsets, so those from `hwm` on are taken off.
-        let unseen_count = self.unseen.offset_count().saturating_sub(END.0 - hwm.0);
-        let waiting_jobs = self.waiting.len() + self.scheduled.len() + self.behind.len();
-        let due_count = (unseen_count + waiting_jobs as u64).saturating_sub(delayed);
+        let job_count = retries.len() + timed.len() + self.jobs[Queue::Parked].len();
+        let due_count =
+            (self.jobs.fresh_count_before(hwm) + job_count as u64).saturating_sub(delayed);
         let due_apart_from_keys = due_count.saturating_sub(behind_key);
 
         // If no record can be delivered, all that are due count as blocked.
@@ -221,7 +226,7 @@ impl LeaseTable {
         let beyond_rate = due_apart_from_keys.saturating_sub(self.rate_allowance(now) as u64);
         if beyond_rate > 0 {
             backlog.blocked += beyond_rate;
-            backlog.blocked_by = Some(match self.is_authoritative() {
+            backlog.blocked_by = Some(match self.limits.is_authoritative() {
                 true => Block::Rate,
                 false => Block::Handover,
             });
@@ -230,31 +235,23 @@ impl LeaseTable {
         backlog
     }
 
-    fn behind_key_count(&self, now: MonoMs) -> u64 {
-        if let Some(lines) = &self.lines {
-            return self.bounded_job_count(lines);
-        }
-
-        let not_due = self.later.count_not_due(now, self.keys.indexed_end());
-        self.keys.blocked_record_count() + self.behind.len() as u64 - not_due
-    }
-
     /// Why these due records are not delivered, although no earlier record of their key blocks
     /// them.
     fn block(&self, records: u64, now: MonoMs) -> Block {
-        let timed = self.scheduled.len() as u64 - self.scheduled.count_not_due(now, END);
-        if self.policy.paused {
+        let scheduled = &self.jobs[Queue::Scheduled];
+        let timed = scheduled.len() as u64 - scheduled.count_not_due(now, END);
+        if self.limits.policy.paused {
             Block::Paused
-        } else if !self.is_authoritative() {
+        } else if !self.limits.is_authoritative() {
             Block::Handover
-        } else if self.room() == 0 {
+        } else if self.view().room() == 0 {
             Block::MaxLeases
-        } else if self.fresh_room() == 0 {
+        } else if self.view().fresh_room() == 0 {
             Block::Retries
         } else if records == timed {
             Block::Clock
-        } else if self.allowance.is_out_of_memory
-            || (self.policy.needs_keys() && !self.has_ample_room())
+        } else if self.limits.allowance.is_out_of_memory
+            || (self.order.index().is_some() && !self.limits.has_ample_room())
         {
             Block::Memory
         } else {
@@ -264,28 +261,25 @@ impl LeaseTable {
 
     /// The first record below `hwm` that no consumer has had. It has been due since it was stored.
     pub fn first_undelivered(&self, hwm: Offset) -> Option<Offset> {
-        let unread = self
-            .waiting
-            .first_due_job()
-            .filter(|job| !job.was_delivered());
-        let unseen = self.unseen.first_range().map(|run| run.from);
-        let fresh = unseen.into_iter().chain(unread.map(|job| job.offset));
-        fresh.min().filter(|first| *first < hwm)
+        let first_due = self.jobs[Queue::Waiting].first_due_job();
+        let unread = first_due
+            .filter(|job| !job.was_delivered())
+            .map(|job| job.offset);
+        let firsts = unread.into_iter().chain(self.jobs.first_fresh());
+        firsts.min().filter(|first| *first < hwm)
     }
 
     /// The first range of records in `within` that are neither done nor leased, or a prefix of that
     /// range. If there is none, returns an empty range at the end of `within`.
     pub fn first_unleased_unfinished_range(&self, within: OffsetRange, now: MonoMs) -> OffsetRange {
+        let is_leased = |entry: &Entry| matches!(entry, Entry::Job(job, Some(_)) if job.due > now);
         let waiting = self
-            .unfinished_entries_from(within.from)
-            .filter_map(|entry| match entry {
-                UnfinishedEntry::Job {
-                    job,
-                    since: Some(_),
-                } if job.due > now => None,
-                _ => Some(entry.offset_range()),
-            });
-        let mut runs = waiting.take_while(|run| run.from < within.to);
+            .jobs
+            .entries_from(within.from)
+            .filter(|it| !is_leased(it));
+        let mut runs = waiting
+            .map(Entry::range)
+            .take_while(|run| run.from < within.to);
         let end = within.to.max(within.from);
         let Some(OffsetRange { from, mut to }) = runs.next() else {
             return OffsetRange { from: end, to: end };
@@ -304,12 +298,12 @@ impl LeaseTable {
 /// The offset ranges from `at` on that none of the given entries covers.
 fn gaps<'a>(
     mut at: Offset,
-    entries: impl Iterator<Item = UnfinishedEntry<'a>>,
+    entries: impl Iterator<Item = Entry<'a>>,
 ) -> impl Iterator<Item = OffsetRange> {
     entries.filter_map(move |entry| {
         let from = at;
-        let to = entry.offset_range().from;
-        at = entry.offset_range().to;
+        let to = entry.range().from;
+        at = entry.range().to;
         (from < to).then_some(OffsetRange { from, to })
     })
 }

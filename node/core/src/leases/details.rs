@@ -3,7 +3,7 @@
 //! Invariants: a detail ends with its failure's [reason](super::reasons); a text is kept once, and
 //! exactly while a job has it; retries cannot take the room of records that are about to die.
 
-use super::{LeaseTable, OffsetRange};
+use super::{LeaseTable, OffsetRange, Queue};
 use crate::budget::{MEMORY_PER_REASON_BYTES, MEMORY_PER_RETRY_BYTES};
 use crate::defaults::{NACK_DETAIL_MAX_BYTES, RETRY_DETAILS_MAX_BYTES};
 use crate::ids::Offset;
@@ -85,28 +85,25 @@ impl FailureDetails {
 impl LeaseTable {
     /// Keeps the detail that a nack or a reject has just given, if there is room.
     pub fn record_failure_detail(&mut self, offset: Offset, detail: &str) {
-        let sets = self.waiting_sets();
-        let Some(job) = sets.iter().find_map(|set| set.get(offset)).copied() else {
+        let Some(job) = self.jobs.find_in(&Queue::ALL, offset) else {
             return;
         };
-        if !job.may_have_reason() || detail.is_empty() || self.allowance.is_out_of_memory {
+        if !job.may_have_reason() || detail.is_empty() || self.limits.allowance.is_out_of_memory {
             return;
         }
 
-        let max_bytes = match self.policy.is_at_delivery_limit(&job) {
+        let max_bytes = match self.limits.policy.is_at_delivery_limit(&job) {
             true => 2 * RETRY_DETAILS_MAX_BYTES,
             false => RETRY_DETAILS_MAX_BYTES,
         };
         let detail = &detail[..detail.floor_char_boundary(NACK_DETAIL_MAX_BYTES)];
-        self.details.remove(offset);
-        self.details.insert(offset, detail, max_bytes);
+        self.jobs.notes.details.remove(offset);
+        self.jobs.notes.details.insert(offset, detail, max_bytes);
     }
 
     /// The detail of the last failure of a record that is not leased.
     pub fn failure_detail(&self, offset: Offset) -> Option<&str> {
-        let held = self.held.get(&offset);
-        let is_leased = held.is_some_and(|held| held.since.is_some());
-        let detail = self.details.by_job.get(&offset).filter(|_| !is_leased)?;
-        Some(detail)
+        let detail = self.jobs.notes.details.by_job.get(&offset)?;
+        (!self.jobs.is_leased(offset)).then_some(detail)
     }
 }

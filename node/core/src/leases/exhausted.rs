@@ -3,7 +3,7 @@
 //! Invariants: their reasons have a bound of their own, which retries do not use up.
 
 use super::reasons::cut_to_limit;
-use super::{Job, LeaseTable, OffsetRange};
+use super::{Change, Job, LeaseTable, OffsetRange, Queue};
 use crate::defaults::STORED_NACK_REASONS_MAX;
 use crate::ids::{MonoMs, Offset};
 use alloc::vec::Vec;
@@ -11,9 +11,9 @@ use alloc::vec::Vec;
 impl LeaseTable {
     /// When the owner next has to call [`Self::reserve_for_dead_letter`].
     pub fn next_dead_letter_time(&self) -> Option<MonoMs> {
-        self.exhausted
+        self.jobs[Queue::Exhausted]
             .first_due_time()
-            .filter(|_| self.is_authoritative())
+            .filter(|_| self.limits.is_authoritative())
     }
 
     /// Up to `max` due records that have used up their deliveries, in offset order. They stay in
@@ -21,10 +21,10 @@ impl LeaseTable {
     /// topic, and then [skips](Self::mark_done) them.
     pub fn reserve_for_dead_letter(&mut self, now: MonoMs, max: usize) -> Vec<OffsetRange> {
         self.expire(now);
-        if !self.is_authoritative() {
+        if !self.limits.is_authoritative() {
             return Vec::new();
         }
-        let mut offsets = self.exhausted.invalidate_due_job_nonces(now, max);
+        let mut offsets = self.jobs.revoke_exhausted_leases(now, max);
         offsets.sort_unstable();
         OffsetRange::from_sorted_offsets(offsets)
     }
@@ -32,44 +32,35 @@ impl LeaseTable {
     /// Whether an unfinished record has had its last delivery, so that it only waits to become a
     /// dead letter.
     pub fn is_out_of_deliveries(&self, offset: Offset) -> bool {
-        [&self.exhausted, &self.waiting, &self.behind]
-            .into_iter()
-            .find_map(|set| set.get(offset))
-            .is_some_and(|job| self.policy.is_at_delivery_limit(job))
+        let job = self.jobs.find_in(&Queue::RETURNED, offset);
+        job.is_some_and(|job| self.limits.policy.is_at_delivery_limit(&job))
     }
 
     /// Marks a due job as exhausted instead of delivering it. Late acks are refused from now on.
     pub(super) fn mark_exhausted(&mut self, job: Job) {
-        self.take_job(job.offset);
-        self.exhausted.insert(job.without_lease());
-        self.leave_line(job.offset);
-        self.mark_changed(OffsetRange::single_offset(job.offset));
+        self.jobs.enqueue(job.without_lease(), Queue::Exhausted);
+        self.tell_order(job.offset, Change::Deferred);
+        self.jobs
+            .mark_changed(OffsetRange::single_offset(job.offset));
     }
 
     /// Keeps an exhausted record's reason, and returns whether there was room. A table is restored
     /// before it has its policy, so the record may still be among the waiting ones.
     pub(super) fn store_exhausted_reason(&mut self, offset: Offset, reason: &str) -> bool {
-        let job = self.exhausted.get(offset).or(self.waiting.get(offset));
-        let is_kept = job.is_some() && self.exhausted_reasons.len() < STORED_NACK_REASONS_MAX;
+        let job = self
+            .jobs
+            .find_in(&[Queue::Exhausted, Queue::Waiting], offset);
+        let reasons = &mut self.jobs.notes.exhausted_reasons;
+        let is_kept = job.is_some() && reasons.len() < STORED_NACK_REASONS_MAX;
         if is_kept {
-            self.exhausted_reasons
-                .insert(offset, cut_to_limit(reason).into());
+            reasons.insert(offset, cut_to_limit(reason).into());
         }
         is_kept
     }
 
-    /// Lets a job wait for a retry that is no longer exhausted, because the topic's limit has
-    /// changed.
-    pub(super) fn revive(&mut self, job: Job) {
-        self.requeue(job);
-        if let Some(reason) = self.exhausted_reasons.remove(&job.offset) {
-            self.record_failure_reason(job.offset, &reason);
-        }
-    }
-
     /// How often an exhausted record was delivered, and why that failed the last time.
     pub fn last_failure(&self, offset: Offset) -> Option<(u32, Option<&str>)> {
-        let job = self.exhausted.get(offset)?;
+        let job = self.jobs[Queue::Exhausted].get(offset)?;
         Some((job.deliveries, self.reason_text(job)))
     }
 }

@@ -8,7 +8,7 @@
 //!
 //! ```text
 //!   offset    0  1  2  3  │  4       5  6        7         8 ...
-//!   table     done        │  leased  done        waiting   unseen
+//!   table     done        │  leased  done        waiting   fresh
 //!   update    frontier: 4 │  Job(4)  Done(5..7)  Job(7)    (nothing)
 //! ```
 //!
@@ -25,10 +25,10 @@
 //!
 //! `tests/following.rs` checks all three, and `tests/model.rs` loses updates at random.
 
-use super::tracker::SentUpdate;
+use super::jobs::Entry;
+use super::tracker::{ChangeTracker, SentUpdate};
 use super::{
-    ChangeTracker, END, Held, Job, JobSnapshot, JobStateChange, LeaseTable, LeaseTableUpdate,
-    OffsetRange,
+    Change, END, Job, JobSnapshot, JobStateChange, LeaseTable, LeaseTableUpdate, OffsetRange, Queue,
 };
 use crate::defaults::{LEASE_UPDATE_CHANGES_MAX, RESTORED_LEASE_GRACE_MS, TRACKED_JOBS_MAX};
 use crate::ids::{MonoMs, Offset};
@@ -48,40 +48,6 @@ pub enum LeaseUpdateReceiver {
     Target,
 }
 
-/// An entry of a lease table: one unfinished job, or a range of never-delivered records.
-#[derive(Clone, Copy)]
-pub(super) enum UnfinishedEntry<'a> {
-    Unseen(OffsetRange),
-    Job {
-        job: &'a Job,
-        /// When the job's lease was granted, or `None` if the job is not leased.
-        since: Option<MonoMs>,
-    },
-}
-
-impl UnfinishedEntry<'_> {
-    pub(super) const fn offset_range(self) -> OffsetRange {
-        match self {
-            Self::Unseen(range) => range,
-            Self::Job { job, .. } => OffsetRange::single_offset(job.offset),
-        }
-    }
-}
-
-/// Merges two sequences that are in offset order.
-fn merge<'a>(
-    left: impl Iterator<Item = UnfinishedEntry<'a>>,
-    right: impl Iterator<Item = UnfinishedEntry<'a>>,
-) -> impl Iterator<Item = UnfinishedEntry<'a>> {
-    let mut left = left.peekable();
-    let mut right = right.peekable();
-    core::iter::from_fn(move || match (left.peek(), right.peek()) {
-        (Some(a), Some(b)) if b.offset_range().from < a.offset_range().from => right.next(),
-        (Some(_), _) => left.next(),
-        (None, _) => right.next(),
-    })
-}
-
 /// Applying so many changes takes a third of a millisecond, and a whole update up to twenty.
 const STEP_CHANGES: usize = 128;
 
@@ -95,30 +61,30 @@ impl LeaseTableUpdate {
 impl LeaseTable {
     /// Starts tracking lease changes for a receiver that already has the table's current state.
     pub fn track_changes_for(&mut self, receiver: LeaseUpdateReceiver) {
-        self.trackers[receiver as usize] = Some(ChangeTracker::default());
+        self.jobs.trackers[receiver as usize] = Some(ChangeTracker::default());
     }
 
     /// Starts sending the whole lease table to the journal or a move's target, in addition to new
     /// changes.
     pub fn start_full_sync(&mut self, receiver: LeaseUpdateReceiver) {
-        let tracker = self.trackers[receiver as usize].get_or_insert_default();
+        let tracker = self.jobs.trackers[receiver as usize].get_or_insert_default();
         tracker.scan = Some(Offset(0));
     }
 
     /// Stops tracking lease changes for the journal or a move's target.
     pub fn stop_tracking_changes(&mut self, receiver: LeaseUpdateReceiver) {
-        self.trackers[receiver as usize] = None;
+        self.jobs.trackers[receiver as usize] = None;
     }
 
     /// Whether there are lease changes that this receiver has not been sent.
     pub fn has_unsent_changes(&self, receiver: LeaseUpdateReceiver) -> bool {
-        let tracker = self.trackers[receiver as usize].as_ref();
+        let tracker = self.jobs.trackers[receiver as usize].as_ref();
         tracker.is_some_and(|tracker| tracker.scan.is_some() || !tracker.dirty.is_empty())
     }
 
     /// Marks the last lease update to this receiver as unsent, because it may not have arrived.
     pub fn mark_last_update_unsent(&mut self, receiver: LeaseUpdateReceiver) {
-        if let Some(tracker) = &mut self.trackers[receiver as usize] {
+        if let Some(tracker) = &mut self.jobs.trackers[receiver as usize] {
             tracker.mark_last_update_unsent();
         }
     }
@@ -140,9 +106,10 @@ impl LeaseTable {
         now: MonoMs,
         mut budget: usize,
     ) -> LeaseTableUpdate {
-        self.assert_no_job_is_missing();
+        self.jobs.assert_none_is_missing();
 
-        let mut tracker = self.trackers[receiver as usize].take().unwrap_or_default();
+        let tracker = self.jobs.trackers[receiver as usize].take();
+        let mut tracker = tracker.unwrap_or_default();
         let frontier = self.ack_frontier();
         let mut changes = Vec::new();
         let mut describe = |from: Offset, to| {
@@ -151,14 +118,14 @@ impl LeaseTable {
             self.describe(OffsetRange { from, to }, now, &mut budget, &mut changes)
         };
 
-        tracker.sort_and_merge_ranges();
+        OffsetRange::sort_and_merge(&mut tracker.dirty);
 
         // In an ordered topic, the receiver must not learn of a key's later ack before an earlier
         // ack. If the owner died in between, only the older record would be delivered again, and
         // would run last. So changes beyond the scan are left to the scan, which goes in offset
         // order.
         if let Some(scan) = tracker.scan
-            && self.policy.ordered
+            && self.order.is_sequential()
         {
             tracker.dirty.retain_mut(|range| {
                 range.to = range.to.min(scan);
@@ -193,14 +160,14 @@ impl LeaseTable {
         // A table that awaits its handover is incomplete. If the journal called it whole, a
         // restarted owner would not ask for the handover again, and the source could delete its
         // table too early.
-        let whole = tracker.scan.is_none() && self.uncertain_below.is_none();
-        self.trackers[receiver as usize] = Some(tracker);
+        let whole = tracker.scan.is_none() && self.limits.uncertain_below.is_none();
+        self.jobs.trackers[receiver as usize] = Some(tracker);
 
         LeaseTableUpdate {
             frontier,
             whole,
             more: self.has_unsent_changes(receiver),
-            reasons: self.retry_reasons.extract_for(&mut changes),
+            reasons: self.jobs.notes.retry_reasons.extract_for(&mut changes),
             changes,
         }
     }
@@ -232,7 +199,7 @@ impl LeaseTable {
         now: MonoMs,
         age_ms: u64,
     ) {
-        // `unseen` must keep a last range that reaches `END`, even if the update is malformed. A
+        // The last range of fresh records must reach `END`, even if the update is malformed. A
         // scan ends only when it reaches that range.
         let end = end.min(Offset(END.0 - 1));
         self.mark_done_below(update.frontier.min(end));
@@ -268,22 +235,10 @@ impl LeaseTable {
         now: MonoMs,
         age_ms: u64,
     ) {
-        let range = OffsetRange::single_offset(snapshot.offset);
-
-        // Updates come from a disk or a peer, so they must not grow the table without bound. A
-        // record that does not fit stays unseen, and is later delivered as if it were new.
-        let has_room = self.tracked_job_count() < TRACKED_JOBS_MAX;
-
-        // The target of a move indexes keys while updates still arrive.
-        let may_be_indexed = self.policy.ordered && has_room && self.unseen.contains(range.from);
-        if may_be_indexed && !self.prepare_index_for(snapshot) {
-            return;
-        }
-        let was_unseen = has_room && self.unseen.remove(range);
-
-        // A record without a job either did not fit, or is done. An old snapshot must not revive a
-        // record that is done.
-        if !was_unseen && self.remove_job(snapshot.offset).is_none() {
+        let offset = snapshot.offset;
+        if let Some(mut replaced) = self.jobs.get(offset) {
+            self.jobs.notes.forget_failure(&mut replaced);
+        } else if !self.admit_snapshot(snapshot) {
             return;
         }
 
@@ -295,42 +250,56 @@ impl LeaseTable {
             job.reason = self.adopt_reason(snapshot.reason, reasons);
         }
 
-        // The target of a move may have given the record a line, which only a due job needs.
+        // The target of a move may have indexed the record as one that is due.
         if snapshot.held_ms.is_none() && due_in_ms > 0 {
-            self.leave_line(job.offset);
+            self.tell_order(offset, Change::Deferred);
         }
 
         if let Some(held_ms) = snapshot.held_ms {
             let held_ms = held_ms.saturating_add(age_ms);
-            self.insert_lease(job, MonoMs(now.0.saturating_sub(held_ms)));
+            self.jobs.lease(job, MonoMs(now.0.saturating_sub(held_ms)));
+            self.tell_order(offset, Change::Leased);
         } else if !job.was_delivered() && due_in_ms > 0 {
             // Among the retries, this job would count towards a low `max_leases` and block other
             // records until its due time.
-            self.scheduled.insert(job);
+            self.jobs.enqueue(job, Queue::Scheduled);
         } else {
             self.requeue(job);
         }
 
         // This table has its own receivers. A new owner must save what the handover brings.
-        self.mark_changed(range);
+        self.jobs.mark_changed(OffsetRange::single_offset(offset));
     }
 
-    /// Makes all offsets from `end` on unseen again.
+    /// Whether a record without a job gets this one. Drops an index that could not cope with that.
+    fn admit_snapshot(&mut self, snapshot: JobSnapshot) -> bool {
+        // An old snapshot must not revive a record that is done. And updates come from a disk or a
+        // peer, so they must not grow the table without bound. A record that does not fit stays
+        // fresh, and is later delivered as if it were new.
+        if !self.jobs.is_fresh(snapshot.offset) || self.jobs.count() >= TRACKED_JOBS_MAX {
+            return false;
+        }
+
+        // The target of a move indexes keys while updates still arrive; see `prepared_keys`.
+        if self.order.is_blocked(snapshot.offset, None) {
+            let job = Job::from_snapshot(snapshot, MonoMs(0));
+            if snapshot.held_ms.is_none() && !job.was_delivered() {
+                return false;
+            }
+            self.forget_keys();
+        }
+        true
+    }
+
+    /// Makes all offsets from `end` on fresh again.
     ///
     /// A log can be shorter than its table, as after a forced promotion. New records then reuse the
     /// missing offsets. They would never be delivered if they inherited the old acks.
     pub fn truncate_to(&mut self, end: Offset) {
-        let has_later_lines = self.lines.as_ref().is_some_and(|lines| !lines.ends_by(end));
-        if self.keys.is_indexed(end) || has_later_lines {
+        if self.order.index().is_some_and(|index| index.reaches(end)) {
             self.forget_keys();
         }
-
-        let lost = OffsetRange { from: end, to: END };
-        let unfinished_before = self.unfinished_offset_count();
-        self.remove_jobs(lost);
-        self.forget_first_lease_times(lost);
-        self.unseen.insert_all_from(end);
-        self.done_count -= self.unfinished_offset_count() - unfinished_before;
+        self.jobs.truncate_to(end);
     }
 
     /// Makes every lease last at least [`RESTORED_LEASE_GRACE_MS`] from `now`. Consumers cannot
@@ -338,61 +307,16 @@ impl LeaseTable {
     /// again, their running jobs would be delivered a second time.
     pub fn extend_leases_by_grace(&mut self, now: MonoMs) {
         let until = now.plus_ms(RESTORED_LEASE_GRACE_MS);
-        while let Some(&(expires_at, offset)) = self.expiry.first()
+        while let Some(&(expires_at, offset)) = self.jobs.expiries().first()
             && expires_at < until
         {
-            let Held { job, since } = self.held[&offset];
-            self.take_job(offset);
-            self.insert_lease(Job { due: until, ..job }, since.unwrap_or(now));
+            let held = self.jobs.held()[&offset];
+            let job = Job {
+                due: until,
+                ..held.job
+            };
+            self.jobs.lease(job, held.since.unwrap_or(now));
         }
-    }
-
-    /// Notes that every receiver has to be sent the new state of these records.
-    pub(super) fn mark_changed(&mut self, range: OffsetRange) {
-        for tracker in self.trackers.iter_mut().flatten() {
-            tracker.mark_changed(range);
-        }
-    }
-
-    /// The records at and above `at` that are not done, in offset order. The last entry reaches the
-    /// end of all offsets.
-    pub(super) fn unfinished_entries_from(
-        &self,
-        at: Offset,
-    ) -> impl Iterator<Item = UnfinishedEntry<'_>> {
-        self.unfinished_entries_due_by(at, MonoMs(u64::MAX))
-    }
-
-    /// As [`Self::unfinished_entries_from`], without the scheduled jobs and retries that are due
-    /// after `due_by`.
-    pub(super) fn unfinished_entries_due_by(
-        &self,
-        from: Offset,
-        due_by: MonoMs,
-    ) -> impl Iterator<Item = UnfinishedEntry<'_>> {
-        let held = self.held.range(from..);
-        let held = held.map(|(_, held)| UnfinishedEntry::Job {
-            job: &held.job,
-            since: held.since,
-        });
-        let as_entry = |job| UnfinishedEntry::Job { job, since: None };
-
-        let unseen = self.unseen.ranges_from(from).map(UnfinishedEntry::Unseen);
-        let scheduled = self
-            .scheduled
-            .iter_due_from_offset(from, due_by)
-            .map(as_entry);
-        let waiting = self
-            .waiting
-            .iter_due_from_offset(from, due_by)
-            .map(as_entry);
-        let behind = self.behind.iter_from_offset(from).map(as_entry);
-        let exhausted = self.exhausted.iter_from_offset(from).map(as_entry);
-
-        merge(
-            merge(merge(unseen, held), scheduled),
-            merge(merge(waiting, behind), exhausted),
-        )
     }
 
     /// Adds the state of a range's records to an update until its size budget is used up, and
@@ -409,29 +333,29 @@ impl LeaseTable {
             return cursor;
         }
 
-        for entry in self.unfinished_entries_from(cursor) {
+        for entry in self.jobs.entries_from(cursor) {
             *budget -= 1;
             // The records between two unfinished entries are done.
-            let to = entry.offset_range().from.min(range.to);
+            let to = entry.range().from.min(range.to);
             if cursor < to {
                 changes.push(JobStateChange::Done(OffsetRange { from: cursor, to }));
             }
 
-            // An entry beyond the range only marks where the done records end. An unseen range
-            // needs no change, because records start as unseen at the receiver.
-            if let UnfinishedEntry::Job { job, since } = entry
+            // An entry beyond the range only marks where the done records end. A fresh range
+            // needs no change, because records start as fresh at the receiver.
+            if let Entry::Job(job, since) = entry
                 && to < range.to
             {
                 changes.push(JobStateChange::Job(job.to_snapshot(since, now)));
                 // The reason must follow its job, because the receiver drops a reason without a
                 // job.
-                if let Some(reason) = self.exhausted_reasons.get(&job.offset) {
+                if let Some(reason) = self.jobs.notes.exhausted_reasons.get(&job.offset) {
                     *budget = budget.saturating_sub(reason.len().div_ceil(CHANGE_BYTES));
                     changes.push(JobStateChange::Reason(job.offset, reason.clone()));
                 }
             }
 
-            cursor = entry.offset_range().to.min(range.to);
+            cursor = entry.range().to.min(range.to);
             if cursor == range.to || *budget == 0 {
                 break;
             }

@@ -129,7 +129,7 @@ impl LeaseTable {
             return false;
         }
 
-        let tracker = self.trackers[LeaseUpdateReceiver::Target as usize].as_ref();
+        let tracker = self.jobs.trackers[LeaseUpdateReceiver::Target as usize].as_ref();
         if let Some(last) = tracker.and_then(|tracker| tracker.last_request)
             && last.stream == request.stream
         {
@@ -149,14 +149,14 @@ impl LeaseTable {
         }
 
         // The tracker always exists here: it was found above, or `start_full_sync` created it.
-        if let Some(tracker) = &mut self.trackers[LeaseUpdateReceiver::Target as usize] {
+        if let Some(tracker) = &mut self.jobs.trackers[LeaseUpdateReceiver::Target as usize] {
             tracker.last_request = Some(request);
         }
 
         // A handover request proves the cutover, even if our metadata does not show it yet. The
         // target would never learn of a lease or an ack that came after our last update.
         if request.handover {
-            self.closed = true;
+            self.limits.is_closed = true;
         }
         true
     }
@@ -165,12 +165,12 @@ impl LeaseTable {
     /// over its leases. The previous owner never had the later records, so it cannot have leased
     /// them.
     pub fn suspend_until_handover(&mut self, end: Offset) {
-        self.uncertain_below = Some(end);
+        self.limits.uncertain_below = Some(end);
     }
 
     /// Whether the table still waits for the previous owner's leases.
     pub const fn awaits_handover(&self) -> bool {
-        self.uncertain_below.is_some()
+        self.limits.uncertain_below.is_some()
     }
 
     /// Applies a lease update from the partition's previous owner. The last update ends the
@@ -178,7 +178,7 @@ impl LeaseTable {
     pub fn apply_handover_update(&mut self, update: &LeaseTableUpdate, now: MonoMs) {
         // Once the handover has ended or was given up, this table grants its own leases, which a
         // late update would overwrite.
-        let Some(end) = self.uncertain_below else {
+        let Some(end) = self.limits.uncertain_below else {
             return;
         };
 
@@ -188,7 +188,7 @@ impl LeaseTable {
         let age_ms = 0;
         self.apply_sync_update(update, end, now, age_ms);
         if !update.more {
-            self.uncertain_below = None;
+            self.limits.uncertain_below = None;
         }
 
         // A topic's `max_rate` is enforced by a token bucket, and each delivery spends a token. The
@@ -203,7 +203,7 @@ impl LeaseTable {
     /// The caller checks that a handover is pending. A needless call would only delay deliveries,
     /// by emptying the token bucket and prolonging leases.
     pub fn give_up_handover(&mut self, now: MonoMs) {
-        self.uncertain_below = None;
+        self.limits.uncertain_below = None;
         self.empty_bucket(now);
 
         // Consumers could not extend their leases here while we waited, and we may have missed

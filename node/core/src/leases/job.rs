@@ -1,7 +1,7 @@
 //! One unfinished record's delivery state, and how it is saved and moved.
 //!
-//! Invariants: a [`JobSnapshot`] has no field for the [`Standing`], so that every release reads it.
-//! Only this file knows the marks that stand for one.
+//! Invariants: a [`JobSnapshot`] has no field for the [`LastLease`], so that every release reads
+//! it. Only this file knows the marks that stand for one.
 
 use super::{JobSnapshot, ReasonRef};
 use crate::ids::{MonoMs, Nonce, Offset};
@@ -17,7 +17,7 @@ const POSTPONED_MARK: u64 = 1 << 63;
 
 /// What has become of a job's last lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Standing {
+pub(super) enum LastLease {
     /// There was no lease, or it was nacked or taken back.
     Settled,
     /// The lease's nonce may still settle the job, also after it has expired.
@@ -28,6 +28,51 @@ pub(super) enum Standing {
     Rejected,
 }
 
+/// Where a job waits that no consumer holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Queue {
+    /// For the due time that its producer set. Unlike a retry, it counts towards no limit.
+    Scheduled,
+    /// For its next delivery.
+    Waiting,
+    /// For the order of delivery, which alone releases it.
+    Parked,
+    /// For the dead-letter topic, since it was rejected or has used up its deliveries.
+    Exhausted,
+}
+
+impl Queue {
+    pub(super) const ALL: [Self; 4] = [
+        Self::Scheduled,
+        Self::Waiting,
+        Self::Parked,
+        Self::Exhausted,
+    ];
+    /// Where a job can be whose lease has ended.
+    pub(super) const RETURNED: [Self; 3] = [Self::Waiting, Self::Parked, Self::Exhausted];
+}
+
+/// What the table tells the order of delivery about a record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Change {
+    /// It was reserved, as the order has chosen.
+    Reserved { is_retry: bool },
+    /// It is leased without such a choice, as by an extension or a restart.
+    Leased,
+    /// It will not be due for a while.
+    Deferred,
+    /// It counts as never delivered again.
+    Fresh,
+}
+
+/// A record that is reserved or leased.
+#[derive(Clone, Copy, Debug, Hash)]
+pub(super) struct Held {
+    pub(super) job: Job,
+    /// When the lease was granted, or `None` while the record is only reserved.
+    pub(super) since: Option<MonoMs>,
+}
+
 /// The delivery state of a record that has been taken for delivery and is unfinished.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Job {
@@ -36,7 +81,7 @@ pub(super) struct Job {
     pub(super) due: MonoMs,
     /// The nonce of the job's last lease.
     pub(super) nonce: Nonce,
-    pub(super) standing: Standing,
+    pub(super) last_lease: LastLease,
     pub(super) deliveries: u32,
     /// Consecutive leases that ended without an ack or a nack.
     pub(super) silences: u8,
@@ -51,7 +96,7 @@ impl Job {
             offset,
             due,
             nonce: Nonce(0),
-            standing: Standing::Settled,
+            last_lease: LastLease::Settled,
             deliveries: 0,
             silences: 0,
             reason: ReasonRef::NONE,
@@ -59,12 +104,12 @@ impl Job {
     }
 
     pub(super) const fn is_rejected(&self) -> bool {
-        matches!(self.standing, Standing::Rejected)
+        matches!(self.last_lease, LastLease::Rejected)
     }
 
     /// Whether the last lease has left the job undecided: it runs, has expired or was postponed.
     pub(super) const fn is_undecided(&self) -> bool {
-        matches!(self.standing, Standing::Open | Standing::Postponed)
+        matches!(self.last_lease, LastLease::Open | LastLease::Postponed)
     }
 
     /// A postponed job was delivered, although that is not counted.
@@ -75,7 +120,7 @@ impl Job {
     /// The same job, which takes no late ack any more.
     pub(super) const fn without_lease(mut self) -> Self {
         if self.is_undecided() {
-            self.standing = Standing::Settled;
+            self.last_lease = LastLease::Settled;
         }
         self
     }
@@ -83,11 +128,11 @@ impl Job {
     /// Describes a job that waits, or is leased `since` then. A lease's reason is left out, so
     /// leases need no texts.
     pub(super) fn to_snapshot(self, since: Option<MonoMs>, now: MonoMs) -> JobSnapshot {
-        let (nonce, silences) = match self.standing {
-            Standing::Settled => (None, self.silences),
-            Standing::Open => (Some(self.nonce), self.silences),
-            Standing::Postponed => (Some(Nonce(self.nonce.0 ^ POSTPONED_MARK)), 0),
-            Standing::Rejected => (None, REJECTED_MARK),
+        let (nonce, silences) = match self.last_lease {
+            LastLease::Settled => (None, self.silences),
+            LastLease::Open => (Some(self.nonce), self.silences),
+            LastLease::Postponed => (Some(Nonce(self.nonce.0 ^ POSTPONED_MARK)), 0),
+            LastLease::Rejected => (None, REJECTED_MARK),
         };
         JobSnapshot {
             offset: self.offset,
@@ -102,20 +147,20 @@ impl Job {
 
     /// Leaves out the reason, which refers to the texts of the snapshot's update.
     pub(super) fn from_snapshot(snapshot: JobSnapshot, due: MonoMs) -> Self {
-        let (standing, nonce, silences) = match (snapshot.nonce, snapshot.silences) {
-            (None, REJECTED_MARK) => (Standing::Rejected, Nonce(0), 0),
-            (None, silences) => (Standing::Settled, Nonce(0), silences),
+        let (last_lease, nonce, silences) = match (snapshot.nonce, snapshot.silences) {
+            (None, REJECTED_MARK) => (LastLease::Rejected, Nonce(0), 0),
+            (None, silences) => (LastLease::Settled, Nonce(0), silences),
             // Any other job that waits with a nonce has fallen silent.
             (Some(nonce), 0) if snapshot.held_ms.is_none() => {
-                (Standing::Postponed, Nonce(nonce.0 ^ POSTPONED_MARK), 0)
+                (LastLease::Postponed, Nonce(nonce.0 ^ POSTPONED_MARK), 0)
             }
-            (Some(nonce), silences) => (Standing::Open, nonce, silences.min(SILENCES_MAX)),
+            (Some(nonce), silences) => (LastLease::Open, nonce, silences.min(SILENCES_MAX)),
         };
         Self {
             offset: snapshot.offset,
             due,
             nonce,
-            standing,
+            last_lease,
             deliveries: snapshot.deliveries,
             silences,
             reason: ReasonRef::NONE,
@@ -128,19 +173,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_standing_is_saved_with_the_marks_that_earlier_releases_read() {
+    fn each_last_lease_is_saved_with_the_marks_that_earlier_releases_read() {
         let now = MonoMs(9);
         let flipped = Nonce(7 | 1 << 63);
-        for (standing, since, silences, saved) in [
-            (Standing::Settled, None, 1, (None, 1)),
-            (Standing::Open, Some(now), 0, (Some(Nonce(7)), 0)),
-            (Standing::Open, None, 1, (Some(Nonce(7)), 1)),
-            (Standing::Postponed, None, 0, (Some(flipped), 0)),
-            (Standing::Rejected, None, 0, (None, 255)),
+        for (last_lease, since, silences, saved) in [
+            (LastLease::Settled, None, 1, (None, 1)),
+            (LastLease::Open, Some(now), 0, (Some(Nonce(7)), 0)),
+            (LastLease::Open, None, 1, (Some(Nonce(7)), 1)),
+            (LastLease::Postponed, None, 0, (Some(flipped), 0)),
+            (LastLease::Rejected, None, 0, (None, 255)),
         ] {
             let job = Job {
                 nonce: saved.0.map_or(Nonce(0), |_| Nonce(7)),
-                standing,
+                last_lease,
                 silences,
                 ..Job::fresh(Offset(3), now)
             };

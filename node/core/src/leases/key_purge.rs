@@ -20,7 +20,6 @@
 
 use super::{KeyHash, LeaseTable, OffsetRange};
 use crate::ids::{MonoMs, Offset};
-use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 
 /// The most offsets in one step: about a millisecond of work.
@@ -36,6 +35,16 @@ pub struct KeyPurgeStep {
     pub unknown: Vec<Offset>,
     /// The records that have the key. The caller adds those that it finds among the unknown.
     pub found: Vec<Offset>,
+}
+
+impl KeyPurgeStep {
+    /// The found records that are `wanted`, as ranges in offset order.
+    fn found_ranges(&self, wanted: impl Fn(Offset) -> bool) -> Vec<OffsetRange> {
+        let found = self.found.iter().copied().filter(|offset| wanted(*offset));
+        let mut ranges = found.map(OffsetRange::single_offset).collect();
+        OffsetRange::sort_and_merge(&mut ranges);
+        ranges
+    }
 }
 
 impl LeaseTable {
@@ -58,14 +67,10 @@ impl LeaseTable {
             found: Vec::new(),
         };
 
-        let ranges = self
-            .unfinished_entries_from(from)
-            .map(|entry| entry.offset_range());
-        let offsets = ranges
-            .flat_map(|range| range.from.0..range.to.0)
-            .map(Offset);
+        let entries = self.jobs.entries_from(from);
+        let offsets = entries.flat_map(|entry| entry.range().offsets());
         for offset in offsets.take_while(|offset| *offset <= last) {
-            match self.has_key(offset, key) {
+            match self.order.index().and_then(|it| it.has_key(offset, key)) {
                 Some(true) => step.found.push(offset),
                 Some(false) => {}
                 None => step.unknown.push(offset),
@@ -74,33 +79,15 @@ impl LeaseTable {
         Some(step)
     }
 
-    /// Whether an unfinished record has this key, if the index knows that.
-    fn has_key(&self, offset: Offset, key: KeyHash) -> Option<bool> {
-        if let Some(lines) = &self.lines {
-            return Some(lines.key_at(offset)? == Some(key));
-        }
-
-        let is_among = |(head, behind): (Offset, &VecDeque<Offset>)| {
-            offset == head || behind.binary_search(&offset).is_ok()
-        };
-        let is_indexed = self.keys.is_indexed(offset);
-        is_indexed.then(|| self.keys.records_of(key).is_some_and(is_among))
-    }
-
     /// How many more gaps the table would have after a step. A step closes a gap where it ends all
     /// records between two others, so it may add none although it opens some.
     pub fn gaps_added_by(&self, step: &KeyPurgeStep) -> u64 {
-        let mut fresh = step.found.clone();
-        fresh.retain(|offset| self.unseen.contains(*offset));
-        fresh.sort_unstable();
-        fresh.dedup();
-
         let mut opened_count = 0u64;
         let mut closed_count = 0;
-        for range in OffsetRange::from_sorted_offsets(fresh) {
+        for range in step.found_ranges(|offset| self.jobs.is_fresh(offset)) {
             let previous = range.from.0.checked_sub(1).map(Offset);
-            let is_previous_fresh = previous.is_some_and(|offset| self.unseen.contains(offset));
-            let is_next_fresh = self.unseen.contains(range.to);
+            let is_previous_fresh = previous.is_some_and(|offset| self.jobs.is_fresh(offset));
+            let is_next_fresh = self.jobs.is_fresh(range.to);
 
             opened_count += u64::from(is_previous_fresh && is_next_fresh);
             closed_count += u64::from(!is_previous_fresh && !is_next_fresh);
@@ -116,18 +103,15 @@ impl LeaseTable {
             return None;
         }
 
-        let mut found = step.found.clone();
-        found.retain(|offset| !self.is_done(*offset));
-        found.sort_unstable();
-        found.dedup();
-        assert!(found.last().is_none_or(|last| *last < step.offsets.to));
+        let found = step.found_ranges(|offset| !self.is_done(offset));
+        assert!(found.last().is_none_or(|last| last.to <= step.offsets.to));
 
-        let record_count = found.len() as u64;
-        for range in OffsetRange::from_sorted_offsets(found).into_iter().rev() {
-            self.mark_done(range);
+        for range in found.iter().rev() {
+            self.mark_done(*range);
         }
-        self.keys
-            .forget_finished(step.key, step.offsets, &self.unseen);
-        Some(record_count)
+        if let Some(index) = self.order.index_mut() {
+            index.forget_finished(&self.jobs, step.key, step.offsets);
+        }
+        Some(found.iter().map(|range| range.records()).sum())
     }
 }

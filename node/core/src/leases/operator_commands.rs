@@ -4,8 +4,8 @@
 //! offset that was read before it was requested; no command delivers a record before its own due
 //! time.
 
-use super::follow::UnfinishedEntry;
-use super::{Held, Job, LeaseTable, OffsetRange};
+use super::jobs::{Entry, Jobs};
+use super::{Job, LeaseTable, OffsetRange, Queue};
 use crate::consumers::LeaseHolderHash;
 use crate::ids::{MonoMs, Offset};
 use serde::{Deserialize, Serialize};
@@ -63,14 +63,14 @@ pub enum GiveBackError {
     Exhausted,
 }
 
-impl LeaseTable {
+impl Jobs {
     pub(super) fn listed(&self, job: &Job, since: Option<MonoMs>, now: MonoMs) -> UnfinishedJob {
         UnfinishedJob {
             offset: job.offset,
             state: match since {
                 Some(_) => JobState::InFlight,
                 // A lowered limit can exhaust a record in the middle of its backoff.
-                None if job.due > now && self.exhausted.get(job.offset).is_none() => {
+                None if job.due > now && self[Queue::Exhausted].get(job.offset).is_none() => {
                     JobState::Delayed
                 }
                 None => JobState::Waiting,
@@ -82,10 +82,20 @@ impl LeaseTable {
         }
     }
 
+    /// `None` if the record is done.
+    pub(super) fn listed_at(&self, offset: Offset, now: MonoMs) -> Option<UnfinishedJob> {
+        let fresh = || self.is_fresh(offset).then(|| self.fresh_job(offset, now));
+        let job = self.get(offset).or_else(fresh)?;
+        let since = self.held().get(&offset).and_then(|held| held.since);
+        Some(self.listed(&job, since, now))
+    }
+}
+
+impl LeaseTable {
     /// Whether the table accepts operator commands. It does not while the partition is changing
     /// owners.
     pub const fn accepts_operator_commands(&self) -> bool {
-        self.is_authoritative()
+        self.limits.is_authoritative()
     }
 
     /// Lists the leased records, in offset order.
@@ -94,8 +104,8 @@ impl LeaseTable {
         from: Offset,
         now: MonoMs,
     ) -> impl Iterator<Item = UnfinishedJob> {
-        let leases = self.held.range(from..).map(|(_, held)| held);
-        leases.filter_map(move |held| Some(self.listed(&held.job, Some(held.since?), now)))
+        let leases = self.jobs.held().range(from..).map(|(_, held)| held);
+        leases.filter_map(move |held| Some(self.jobs.listed(&held.job, Some(held.since?), now)))
     }
 
     /// The unfinished records of a range, in offset order. Records without any delivery state are
@@ -129,44 +139,30 @@ impl LeaseTable {
         with_fresh: bool,
         now: MonoMs,
     ) -> impl Iterator<Item = UnfinishedJob> {
-        let entries = self.unfinished_entries_due_by(within.from, due_by);
-        let entries = entries.take_while(move |entry| entry.offset_range().from < within.to);
+        let entries = self.jobs.entries_due_by(within.from, due_by);
+        let entries = entries.take_while(move |entry| entry.range().from < within.to);
 
         entries.flat_map(move |entry| {
-            let (job, unseen) = match entry {
-                UnfinishedEntry::Job { job, since } => (Some(self.listed(job, since, now)), 0..0),
-                UnfinishedEntry::Unseen(run) => {
-                    (None, run.from.max(within.from).0..run.to.min(within.to).0)
-                }
+            let (job, fresh) = match entry {
+                Entry::Job(job, since) => (Some(self.jobs.listed(job, since, now)), 0..0),
+                Entry::Fresh(run) => (None, run.from.0..run.to.min(within.to).0),
             };
-            // Either all unseen records are listed, or only those whose due times `later` has.
-            let (all_unseen, delayed_only) = match with_fresh {
-                true => (unseen, 0..0),
-                false => (0..0, unseen),
+            // Either all fresh records are listed, or only those whose due times are known.
+            let (all, only_delayed) = match with_fresh {
+                true => (fresh, 0..0),
+                false => (0..0, fresh),
             };
 
-            let fresh = all_unseen.map(Offset).map(move |offset| {
-                let delayed_job = self.later.get(offset).copied();
-                delayed_job.unwrap_or(Job::fresh(offset, now))
-            });
+            let all = all.map(move |offset| self.jobs.fresh_job(Offset(offset), now));
             let delayed = self
-                .later
-                .iter_from_offset(Offset(delayed_only.start))
-                .copied()
-                .take_while(move |job| job.offset.0 < delayed_only.end);
-            let unseen_jobs = fresh
-                .chain(delayed)
-                .map(move |job| self.listed(&job, None, now));
-            job.into_iter().chain(unseen_jobs)
+                .jobs
+                .fresh_due_times()
+                .iter_from_offset(Offset(only_delayed.start));
+            let delayed = delayed.take_while(move |job| job.offset.0 < only_delayed.end);
+            let fresh = all.chain(delayed.copied());
+            let fresh = fresh.map(move |job| self.jobs.listed(&job, None, now));
+            job.into_iter().chain(fresh)
         })
-    }
-
-    /// Whether a record is done.
-    pub fn is_done(&self, offset: Offset) -> bool {
-        let sets = self.waiting_sets();
-        !self.unseen.contains(offset)
-            && !self.held.contains_key(&offset)
-            && sets.iter().all(|set| set.get(offset).is_none())
     }
 
     /// Ends every record below `end`, whatever its state, and returns how many were not done.
@@ -195,34 +191,29 @@ impl LeaseTable {
             "another table may have the record"
         );
 
-        let lease = self.held.get(&offset).filter(|held| held.since.is_some());
-        let job = match (lease, self.waiting.get(offset)) {
-            (Some(Held { job, .. }), _) => Job {
-                deliveries: job.deliveries.saturating_sub(1),
-                ..*job
+        let listed = self
+            .jobs
+            .listed_at(offset, now)
+            .ok_or(GiveBackError::Done)?;
+        let job = match (listed.state, self.jobs[Queue::Waiting].get(offset)) {
+            (JobState::InFlight, _) => Job {
+                deliveries: listed.deliveries.saturating_sub(1),
+                ..self.jobs.held()[&offset].job
             },
-            (_, Some(job)) if job.due > now => *job,
-            _ if self.exhausted.get(offset).is_some() => return Err(GiveBackError::Exhausted),
-            _ => {
-                let unfinished_job = self
-                    .list_unfinished_jobs(OffsetRange::single_offset(offset), true, now)
-                    .next();
-                return Err(
-                    unfinished_job.map_or(GiveBackError::Done, |job| match job.state {
-                        JobState::Delayed => GiveBackError::Scheduled,
-                        JobState::Waiting | JobState::InFlight => GiveBackError::Due,
-                    }),
-                );
+            (JobState::Delayed, Some(retry)) => *retry,
+            (JobState::Delayed, None) => return Err(GiveBackError::Scheduled),
+            _ if self.jobs[Queue::Exhausted].get(offset).is_some() => {
+                return Err(GiveBackError::Exhausted);
             }
+            (JobState::Waiting, _) => return Err(GiveBackError::Due),
         };
 
-        self.take_job(offset);
         self.requeue(Job {
             due: now,
             ..job.without_lease()
         });
-        self.mark_changed(OffsetRange::single_offset(offset));
-        self.settle_contested_keys(now);
+        self.jobs.mark_changed(OffsetRange::single_offset(offset));
+        self.replace_jobs(now);
         Ok(())
     }
 }

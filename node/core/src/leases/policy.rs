@@ -1,6 +1,6 @@
 //! The settings of a topic that govern its deliveries.
 
-use super::Job;
+use super::{Job, Queue};
 use crate::defaults::LEASES_MAX;
 use crate::ids::WallMs;
 use crate::meta::Backoff;
@@ -17,8 +17,8 @@ pub struct DeliveryPolicy {
     pub backoff: Option<Backoff>,
     /// A record is delivered only when the earlier ones of its key are done.
     pub ordered: bool,
-    /// In an ordered topic, a consumer may [take](super::LeaseTable::reserve_same_key_batches)
-    /// several records of one key.
+    /// In an ordered topic, a consumer may [take](super::Purpose::SameKeyBatches) several
+    /// records of one key.
     pub runs: bool,
     /// In an ordered topic, a record replaces the waiting jobs of its key.
     pub replaces: bool,
@@ -96,6 +96,14 @@ impl DeliveryPolicy {
     /// Whether a waiting job is exhausted and must go to the dead-letter topic.
     pub(super) fn is_exhausted(&self, job: &Job) -> bool {
         self.is_at_delivery_limit(job) && !(self.exhausted_on_receive && job.is_undecided())
+    }
+
+    /// Where a job waits that has come back, unless its order of delivery parks it.
+    pub(super) fn queue_for(&self, job: &Job) -> Queue {
+        match self.is_exhausted(job) {
+            true => Queue::Exhausted,
+            false => Queue::Waiting,
+        }
     }
 
     /// Whether a job is delivered in isolation, as a suspected poison message. One expired lease is

@@ -7,7 +7,7 @@
 //! Indexing half a million keys takes a second even without a read, so that cannot wait for the
 //! handover either. The target indexes them in its standby lease table, which goes on taking the
 //! source's updates. An ack passes its key on to the next record, as it does at an owner. A job's
-//! snapshot needs more care, because the source has delivered a record that is still *unseen* here:
+//! snapshot needs more care, because the source has delivered a record that is still fresh here:
 //!
 //! ```text
 //!   here, the record is         the snapshot says    so
@@ -20,9 +20,9 @@
 //! Updates tell of a key's ack before its next lease, so only the runs of a FIFO queue normally
 //! reach the last row. Such a queue keeps its summaries, and indexes them after the handover.
 //!
-//! A fair topic's standby fills its [lines](super::lines) in the same way. A job that is not due
+//! A fair topic's standby fills its lines in the same way. A job that is not due
 //! gets no entry there, or loses it with its snapshot. If the source then leases it, the new owner
-//! [reads its key](super::lining_up) from the log, as after a restart.
+//! reads its key from the log, as after a restart.
 //!
 //! # Invariants
 //!
@@ -31,15 +31,11 @@
 //! - Indexing on a standby drops no lease and no delivery count. So the index ends up as one that
 //!   was built after the handover, which `tests/prepared_keys.rs` and the simulator check.
 
-use super::{ClockSnapshot, Job, JobSnapshot, KeyHash, LeaseTable, OffsetRange, WaitingJobs};
+use super::{ClockSnapshot, KeyHash, LeaseTable};
 use crate::budget::MEMORY_PER_KEY_SUMMARY_BYTES;
 use crate::chunked_queue::ChunkedQueue;
-use crate::defaults::{LEASES_MAX, WAITING_RECORDS_MAX};
-use crate::ids::{MonoMs, Offset, WallMs};
-
-/// Summaries are indexed until this many records can be delivered. That lasts through the time
-/// between the source's last update and the handover, and costs less than 1 MiB.
-const DELIVERABLE_WANTED: usize = 4 * LEASES_MAX;
+use crate::defaults::WAITING_RECORDS_MAX;
+use crate::ids::{Offset, WallMs};
 
 const _: () = assert!(size_of::<KeySummary>() as u64 <= MEMORY_PER_KEY_SUMMARY_BYTES);
 
@@ -100,7 +96,7 @@ impl PreparedKeys {
         clock: ClockSnapshot,
         max: usize,
     ) -> bool {
-        if leases.policy.runs {
+        if leases.policy().runs {
             let frontier = leases.ack_frontier();
             let is_done = |summary: &mut KeySummary| summary.offset < frontier;
             let done = core::iter::from_fn(|| self.summaries.pop_front_if(is_done));
@@ -108,7 +104,7 @@ impl PreparedKeys {
         }
 
         self.index_while(leases, clock, max, |leases, summary| {
-            !leases.policy.ordered || !leases.is_delivered_behind_head(summary)
+            !leases.is_delivered_behind_head(summary)
         })
     }
 
@@ -137,7 +133,8 @@ impl PreparedKeys {
 
         for _ in 0..max {
             let is_next = |summary: &mut KeySummary| {
-                leases.has_no_gap_before(summary.offset)
+                let index = leases.order.index();
+                index.is_some_and(|it| it.first_unindexed(&leases.jobs, summary.offset).is_none())
                     && leases.accepts_next_key()
                     && is_allowed(leases, summary)
             };
@@ -159,42 +156,20 @@ impl LeaseTable {
     /// Unlike [`Self::next_key_index_offset`], this ignores a pause and a low limit on leases. The
     /// summaries will be gone when those end.
     fn wants_key_summaries(&self) -> bool {
-        let is_short = self.keys.deliverable_count() < DELIVERABLE_WANTED;
-        let is_needed_for_order = self.policy.ordered && (is_short || self.has_unindexed_job());
-
-        self.is_authoritative() && (is_needed_for_order || self.indexes_to_end())
+        let index = self
+            .order
+            .index()
+            .filter(|_| self.limits.is_authoritative());
+        index.is_some_and(|index| index.wants_summaries(self.view()))
     }
 
     /// Whether [`Self::index_key`] would take this record's lease or delivery count away.
     fn is_delivered_behind_head(&self, summary: &KeySummary) -> bool {
-        let offset = summary.offset;
-        if self.keys.is_indexed(offset) || self.unseen.contains(offset) {
-            return false;
-        }
+        let KeySummary { offset, key, .. } = *summary;
+        let was_delivered = self.jobs.get(offset).is_some_and(|job| job.was_delivered());
 
-        let was_delivered = |set: &WaitingJobs| set.get(offset).is_some_and(Job::was_delivered);
-        let is_behind_head = |key| self.keys.has_unfinished_record_of(key);
-        (self.held.contains_key(&offset) || self.waiting_sets().into_iter().any(was_delivered))
-            && summary.key.is_some_and(is_behind_head)
-    }
-
-    /// Keeps the key index right before a job's snapshot takes its record out of `unseen`. Returns
-    /// false if the record has to stay there.
-    pub(super) fn prepare_index_for(&mut self, snapshot: JobSnapshot) -> bool {
-        let offset = snapshot.offset;
-        let is_behind_head = self.keys.is_indexed(offset) && !self.keys.is_deliverable(offset);
-
-        if is_behind_head {
-            let job = Job::from_snapshot(snapshot, MonoMs(0));
-            if snapshot.held_ms.is_none() && !job.was_delivered() {
-                return false;
-            }
-            self.forget_keys();
-        }
-
-        self.keys
-            .remove_from_deliverable(OffsetRange::single_offset(offset));
-        self.later.remove(offset);
-        true
+        offset >= self.indexed_end()
+            && (was_delivered || self.jobs.held().contains_key(&offset))
+            && self.order.is_blocked(offset, key)
     }
 }

@@ -20,14 +20,13 @@
 //!
 //! `node/sim/src/purging_keys.rs` checks the first two, and `tests/purge_queue.rs` the last.
 
-use super::{KeyHash, OffsetRange};
+use super::{KeyHash, OffsetRange, OffsetRangeSet};
 use crate::defaults::PARTITIONS_MAX;
 use crate::ids::{MonoMs, Offset};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
-use alloc::vec::Vec;
 
-/// The most passes in a shard's queue, which then takes about 5 MiB. That is a purge of the widest
+/// The most passes in a shard's queue, which then takes about 7 MiB. That is a purge of the widest
 /// topic, or 750 purges of a topic with 16 partitions.
 pub const PURGE_PASSES_MAX: usize = 12_000;
 const _: () = assert!(PURGE_PASSES_MAX > PARTITIONS_MAX as usize);
@@ -113,9 +112,8 @@ pub struct PurgeQueueFull;
 
 #[derive(Clone, Debug, Hash)]
 struct Pass {
-    /// The offsets that are not covered, in ascending order. There is more than one range only if
-    /// a repeat has raised the end after the pass had begun.
-    pending: Vec<OffsetRange>,
+    /// The offsets that are not covered. Those from `end` on count only if a repeat raises it.
+    uncovered: OffsetRangeSet,
     end: Offset,
     rank: PurgeRank,
     state: PassState,
@@ -125,43 +123,15 @@ struct Pass {
 }
 
 impl Pass {
-    fn remaining_count(&self) -> u64 {
-        self.pending.iter().map(|range| range.records()).sum()
-    }
-
-    fn raise_end(&mut self, end: Offset) {
-        if end <= self.end {
-            return;
-        }
-
-        match self.pending.last_mut() {
-            Some(last) if last.to == self.end => last.to = end,
-            _ => self.pending.push(OffsetRange {
-                from: self.end,
-                to: end,
-            }),
-        }
-        self.end = end;
-    }
-
-    fn cover(&mut self, covered: OffsetRange) {
-        if covered.records() == 0 {
-            return;
-        }
-
-        let uncovered_parts = |range: &OffsetRange| {
-            let below = OffsetRange {
-                from: range.from,
-                to: range.to.min(covered.from),
-            };
-            let above = OffsetRange {
-                from: range.from.max(covered.to),
-                to: range.to,
-            };
-            [below, above]
-        };
-        let parts = self.pending.iter().flat_map(uncovered_parts);
-        self.pending = parts.filter(|part| part.records() > 0).collect();
+    /// What the pass has yet to cover. There is more than one range only if a repeat has raised the
+    /// end after the pass had begun.
+    fn pending(&self) -> impl Iterator<Item = OffsetRange> {
+        let ranges = self.uncovered.ranges_from(Offset(0));
+        let below_end = ranges.take_while(|range| range.from < self.end);
+        below_end.map(|range| OffsetRange {
+            to: range.to.min(self.end),
+            ..range
+        })
     }
 }
 
@@ -199,39 +169,25 @@ impl<Opening: Copy + Ord> KeyPurgeQueue<Opening> {
     ) -> Result<(), PurgeQueueFull> {
         self.forget_old_passes(now);
 
-        let Some(mut pass) = self.take(id) else {
-            return self.begin(id, unfinished, rank, now);
-        };
-
-        pass.raise_end(unfinished.to);
-        if pass.state != PassState::Done || !pass.pending.is_empty() {
-            pass.state = PassState::Queued;
-        }
-        self.put(id, pass, now);
-        Ok(())
-    }
-
-    fn begin(
-        &mut self,
-        id: PassId<Opening>,
-        unfinished: OffsetRange,
-        rank: PurgeRank,
-        now: MonoMs,
-    ) -> Result<(), PurgeQueueFull> {
-        if self.passes.len() >= PURGE_PASSES_MAX {
+        if !self.passes.contains_key(&id) && self.passes.len() >= PURGE_PASSES_MAX {
             let (_, oldest) = *self.idle.first().ok_or(PurgeQueueFull)?;
             self.take(oldest);
         }
 
         // A pass without offsets gets a turn too, which saves the acks that have left it none.
-        let pass = Pass {
-            pending: Vec::from_iter((unfinished.records() > 0).then_some(unfinished)),
+        let mut pass = self.take(id).unwrap_or_else(|| Pass {
+            uncovered: OffsetRangeSet::all_offsets_from(unfinished.from.min(unfinished.to)),
             end: unfinished.to,
             rank,
             state: PassState::Queued,
             unreported_count: 0,
             used_at: now,
-        };
+        });
+
+        pass.end = pass.end.max(unfinished.to);
+        if pass.state != PassState::Done || pass.pending().next().is_some() {
+            pass.state = PassState::Queued;
+        }
         self.put(id, pass, now);
         Ok(())
     }
@@ -253,7 +209,7 @@ impl<Opening: Copy + Ord> KeyPurgeQueue<Opening> {
             from: pass.end,
             to: pass.end,
         };
-        Some((id, pass.pending.last().copied().unwrap_or(nothing)))
+        Some((id, pass.pending().last().unwrap_or(nothing)))
     }
 
     /// Notes the result of a turn. Calls may have joined the pass during that turn.
@@ -263,11 +219,12 @@ impl<Opening: Copy + Ord> KeyPurgeQueue<Opening> {
             return;
         };
 
-        pass.cover(turn.covered);
+        let to = turn.covered.to.min(pass.end);
+        pass.uncovered.remove(OffsetRange { to, ..turn.covered });
         pass.unreported_count += turn.record_count;
         pass.state = match turn.stop {
             Some(stop) => PassState::Stopped(stop),
-            None if pass.pending.is_empty() => PassState::Done,
+            None if pass.pending().next().is_none() => PassState::Done,
             None => PassState::Queued,
         };
         self.put(id, pass, now);
@@ -286,7 +243,7 @@ impl<Opening: Copy + Ord> KeyPurgeQueue<Opening> {
         let report = PassReport {
             state: pass.state.clone(),
             record_count: core::mem::take(&mut pass.unreported_count),
-            remaining_count: pass.remaining_count(),
+            remaining_count: pass.pending().map(OffsetRange::records).sum(),
         };
 
         if id.dry_run.is_none() {

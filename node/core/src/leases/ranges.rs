@@ -54,13 +54,13 @@ impl OffsetRangeSet {
         ranges.flat_map(move |(to, from)| (from.0..below.0.min(to.0)).rev().map(Offset))
     }
 
-    /// Removes the offsets of a range, and returns whether the set had any of them.
-    pub(crate) fn remove(&mut self, run: OffsetRange) -> bool {
+    /// Removes the offsets of a range, and returns how many of them the set had.
+    pub(crate) fn remove(&mut self, run: OffsetRange) -> u64 {
         let before = self.offsets;
         loop {
             let next = self.ranges_from(run.from).next();
             let Some(found) = next.filter(|found| found.from < run.to) else {
-                return self.offsets < before;
+                return before - self.offsets;
             };
             let start = if run.to < found.to {
                 self.starts.insert(found.to, run.to)
@@ -72,7 +72,7 @@ impl OffsetRangeSet {
             }
             self.offsets -= found.to.min(run.to).0 - found.from.0;
             if run.to <= found.to {
-                return self.offsets < before;
+                return before - self.offsets;
             }
         }
     }

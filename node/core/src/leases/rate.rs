@@ -11,14 +11,12 @@
 //! worth plus the burst (J13); a table that awaits its handover has no tokens, since the previous
 //! owner still spends its own.
 
-use super::{ClockSnapshot, GrantedLease, LeaseTable, OffsetRange};
-use crate::consumers::LeaseHolderHash;
+use super::{ClockSnapshot, LeaseTable};
 use crate::defaults::{LEASES_MAX, RATE_BURST_MS};
-use crate::ids::{MonoMs, Nonce, Offset, PartitionIndex};
+use crate::ids::{MonoMs, Nonce, PartitionIndex};
 use crate::meta::{Rate, Topic};
 use alloc::boxed::Box;
 use alloc::collections::VecDeque;
-use alloc::vec::Vec;
 
 /// The most recent leases whose tokens can be returned: as many as consumers hold by default.
 const RETURNABLE_MAX: usize = LEASES_MAX;
@@ -197,6 +195,7 @@ impl TokenBucket {
 impl LeaseTable {
     /// Applies the partition's share of the topic's rate. The same share as before changes nothing.
     pub fn set_rate(&mut self, share: Option<RateShare>, now: MonoMs) {
+        self.limits.has_rate = share.is_some();
         match (&mut self.bucket, share) {
             (Some(bucket), Some(share)) if bucket.share == share => {}
             (Some(bucket), Some(share)) => bucket.change_share(share, now),
@@ -224,56 +223,19 @@ impl LeaseTable {
             return usize::MAX;
         };
         let tokens = bucket.drops_at(now) / bucket.share.drops_per_token();
-        match self.is_authoritative() && bucket.held_until(self.clock) <= now {
-            true => (tokens as usize).saturating_sub(self.reserved_count()),
+        match self.limits.is_authoritative() && bucket.held_until(self.limits.clock) <= now {
+            true => (tokens as usize).saturating_sub(self.jobs.reserved_count()),
             false => 0,
         }
     }
 
     /// When the rate allows another record, unless that takes the end of a read or of the handover.
     pub(super) fn next_token_time(&self) -> Option<MonoMs> {
-        let bucket = self.bucket.as_ref().filter(|_| self.is_authoritative())?;
-        let complete = bucket.time_of(self.reserved_count() + 1)?;
-        Some(complete.max(bucket.held_until(self.clock)))
-    }
-
-    fn without_rate<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> T {
-        let bucket = self.bucket.take();
-        let result = work(self);
-        self.bucket = bucket;
-        result
-    }
-
-    /// As [`Self::reserve_for_delivery`], for a caller that only moves the records. The rate and
-    /// the bounds on leases are meant for workers, so they do not hold for this call. Nor do
-    /// turns: the records that a redrive puts back at the end would come before older ones.
-    pub fn reserve_for_redrive(
-        &mut self,
-        now: MonoMs,
-        hwm: Offset,
-        max: usize,
-        batch_is_empty: bool,
-    ) -> Vec<OffsetRange> {
-        let own = self.policy;
-        self.policy.max_leases = own.max_leases.max(LEASES_MAX as u32);
-        self.policy.key_max_leases = None;
-        self.ignores_turns = true;
-        let runs =
-            self.without_rate(|table| table.reserve_for_delivery(now, hwm, max, batch_is_empty));
-        self.policy = own;
-        self.ignores_turns = false;
-        runs
-    }
-
-    /// As [`Self::grant_to_holder`], but takes no token.
-    #[must_use]
-    pub fn grant_for_redrive(
-        &mut self,
-        holder: LeaseHolderHash,
-        offset: Offset,
-        now: MonoMs,
-        visibility_ms: u64,
-    ) -> Option<GrantedLease> {
-        self.without_rate(|table| table.grant_to_holder(holder, offset, now, visibility_ms))
+        let bucket = self
+            .bucket
+            .as_ref()
+            .filter(|_| self.limits.is_authoritative())?;
+        let complete = bucket.time_of(self.jobs.reserved_count() + 1)?;
+        Some(complete.max(bucket.held_until(self.limits.clock)))
     }
 }

@@ -3,8 +3,9 @@
 //! Invariants: the answer changes only with the table or the log's end, or at the time that comes
 //! with it.
 
-use super::LeaseTable;
+use super::{LeaseTable, Queue, ReserveRequest};
 use crate::ids::{MonoMs, Offset};
+use crate::turns::Offer;
 
 /// What a partition has for consumers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -40,39 +41,45 @@ impl LeaseTable {
         }
     }
 
+    /// What a fair topic's partition tells consumes, if it has this readiness.
+    pub fn offer(&self, readiness: Readiness, now: MonoMs, hwm: Offset) -> Option<Offer> {
+        let is_ready = readiness == Readiness::Ready;
+        let has_offer = is_ready || readiness == Readiness::Unindexed;
+        let index = self.order.index().filter(|_| has_offer)?;
+        index.offer(self.view(), is_ready, now, hwm)
+    }
+
     fn readiness_apart_from_rate(
         &self,
         hwm: Offset,
         now: impl FnOnce() -> MonoMs,
     ) -> (Readiness, Option<MonoMs>) {
-        if self.closed {
+        if self.limits.is_closed {
             return (Readiness::Empty, None);
         }
-        let awaits_replacements = self.awaits_replacements(hwm);
-        let is_ready = self.has_undelayed_record(hwm) && !awaits_replacements;
-        // A job that falls due changes the offer of a fair partition, even if that is ready.
-        if is_ready && self.lines.is_none() {
+        let may_deliver = !self.order.awaits_replacements(self.view(), hwm);
+        if may_deliver && self.order.next_fresh(self.view(), hwm, 1).is_some() {
             return (Readiness::Ready, None);
         }
 
-        let first_due_times = [&self.waiting, &self.scheduled].map(|set| set.first_due_time());
+        let first_due_times =
+            [Queue::Waiting, Queue::Scheduled].map(|it| self.jobs[it].first_due_time());
         // The clock is read only if there is a due time to compare it with.
         let now = match first_due_times {
             [None, None] => MonoMs(0),
             _ => now(),
         };
 
-        let is_held_back = self.unseen.first_range().is_some_and(|run| run.from < hwm)
+        let is_held_back = self.jobs.first_fresh().is_some_and(|first| first < hwm)
             || first_due_times.iter().flatten().any(|due| *due <= now)
-            || self.behind.len() + self.exhausted.len() > 0
+            || self.jobs[Queue::Parked].len() + self.jobs[Queue::Exhausted].len() > 0
             // A reserved record may be given back.
-            || self.reserved_count() > 0
+            || self.jobs.reserved_count() > 0
             || self.review_from.is_some()
-            || !self.is_authoritative();
+            || !self.limits.is_authoritative();
 
-        // In a fair topic, a due job may turn out to wait for its key.
-        let goes_when_due = self.lines.is_none() && !awaits_replacements;
-        let readiness = if is_ready || (goes_when_due && self.next_due_job(now).is_some()) {
+        let request = ReserveRequest::new(now, hwm, 1);
+        let readiness = if may_deliver && self.order.next_job(self.view(), &request).is_some() {
             Readiness::Ready
         } else if self.has_keys_to_index(now, hwm) {
             Readiness::Unindexed

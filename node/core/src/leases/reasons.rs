@@ -7,7 +7,8 @@
 //! kept exactly while a job refers to it; an update has the texts of its own jobs, each once, and
 //! no others.
 
-use super::{Job, JobStateChange, LeaseTable, OffsetRange, ReasonRef, Standing};
+use super::job::LastLease;
+use super::{Job, JobStateChange, LeaseTable, Queue, ReasonRef};
 use crate::budget::MEMORY_PER_REASON_BYTES;
 use crate::defaults::{NACK_REASON_MAX_BYTES, RETRY_REASONS_MAX, RETRY_REASONS_MAX_BYTES};
 use crate::ids::Offset;
@@ -90,6 +91,10 @@ impl ReasonTexts {
         }
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.slots.is_empty()
+    }
+
     fn get(&self, reason: ReasonRef) -> Option<&str> {
         Some(&self.slots[reason.index()?].as_ref()?.0)
     }
@@ -139,78 +144,54 @@ impl Job {
     /// Whether the job can have a consumer's reason: its last lease may have ended in a nack or a
     /// reject.
     pub(super) const fn may_have_reason(&self) -> bool {
-        self.deliveries > 0 && matches!(self.standing, Standing::Settled | Standing::Rejected)
+        self.deliveries > 0 && matches!(self.last_lease, LastLease::Settled | LastLease::Rejected)
     }
 }
 
 impl LeaseTable {
     /// Keeps the reason that a nack or a reject has just given.
     pub fn record_failure_reason(&mut self, offset: Offset, reason: &str) {
-        if self.exhausted.get(offset).is_some() && self.store_exhausted_reason(offset, reason) {
+        if self.jobs[Queue::Exhausted].get(offset).is_some()
+            && self.store_exhausted_reason(offset, reason)
+        {
             return;
         }
-        let sets = [&mut self.waiting, &mut self.behind, &mut self.exhausted];
-        let job = sets.into_iter().find_map(|set| set.get_mut(offset));
+        let job = self.jobs.find_in(&Queue::RETURNED, offset);
         if let Some(job) = job.filter(|job| job.may_have_reason() && !reason.is_empty()) {
-            self.retry_reasons.release(job.reason);
-            job.reason = self
-                .retry_reasons
-                .acquire(reason, !self.allowance.is_out_of_memory);
+            let texts = &mut self.jobs.notes.retry_reasons;
+            texts.release(job.reason);
+            let reason = texts.acquire(reason, !self.limits.allowance.is_out_of_memory);
+            self.jobs.set_reason(offset, reason);
         }
     }
 
     /// Why the last delivery of a record that is not leased has failed, if that is known.
     pub fn failure_reason(&self, offset: Offset) -> Option<FailureReason> {
-        let reserved = self.held.get(&offset).filter(|held| held.since.is_none());
-        let mut sets = self.waiting_sets().into_iter();
-        let job = reserved
-            .map(|held| &held.job)
-            .or_else(|| sets.find_map(|set| set.get(offset)))?;
+        let job = self
+            .jobs
+            .get(offset)
+            .filter(|_| !self.jobs.is_leased(offset))?;
         match job.reason {
             ReasonRef::NOT_KEPT => Some(FailureReason::NotKept),
-            _ => Some(FailureReason::Text(self.reason_text(job)?.into())),
+            _ => Some(FailureReason::Text(self.reason_text(&job)?.into())),
         }
     }
 
     pub(super) fn reason_text(&self, job: &Job) -> Option<&str> {
-        let own = self.exhausted_reasons.get(&job.offset).map(String::as_str);
-        own.or_else(|| self.retry_reasons.get(job.reason))
+        let own = self.jobs.notes.exhausted_reasons.get(&job.offset);
+        own.map(String::as_str)
+            .or_else(|| self.jobs.notes.retry_reasons.get(job.reason))
             .or(job.is_rejected().then_some(REJECT))
             .or((job.silences > 0).then_some(SILENCE))
     }
 
     /// Takes over the reason of a job in an update that has these `texts`.
     pub(super) fn adopt_reason(&mut self, reason: ReasonRef, texts: &[String]) -> ReasonRef {
+        let may_grow = !self.limits.allowance.is_out_of_memory;
         match reason.index().map(|index| texts.get(index)) {
-            Some(Some(text)) => self
-                .retry_reasons
-                .acquire(text, !self.allowance.is_out_of_memory),
+            Some(Some(text)) => self.jobs.notes.retry_reasons.acquire(text, may_grow),
             Some(None) => ReasonRef::NOT_KEPT,
             None => reason,
         }
-    }
-
-    /// Drops the reason and the detail of a job's last failure.
-    pub(super) fn forget_failure(&mut self, job: &mut Job) {
-        self.retry_reasons.release(core::mem::take(&mut job.reason));
-        self.details.remove(job.offset);
-    }
-
-    /// Releases the reasons of the waiting jobs in a range, which the caller then removes.
-    pub(super) fn release_reasons(&mut self, run: OffsetRange) {
-        self.details.remove_range(run);
-        while let Some((&offset, _)) = self.exhausted_reasons.range(run.from..run.to).next() {
-            self.exhausted_reasons.remove(&offset);
-        }
-        if self.retry_reasons.slots.is_empty() {
-            return;
-        }
-        let mut texts = core::mem::take(&mut self.retry_reasons);
-        for set in self.waiting_sets() {
-            let jobs = set.iter_from_offset(run.from);
-            let jobs = jobs.take_while(|job| job.offset < run.to);
-            jobs.for_each(|job| texts.release(job.reason));
-        }
-        self.retry_reasons = texts;
     }
 }

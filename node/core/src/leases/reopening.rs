@@ -29,16 +29,18 @@ impl LeaseTable {
     /// the stopped log.
     #[must_use]
     pub fn take_for_recovered_log(&mut self, hwm: Offset) -> Self {
-        assert_eq!(self.reserved_count(), 0, "a record would stay reserved");
+        assert_eq!(
+            self.jobs.reserved_count(),
+            0,
+            "a record would stay reserved"
+        );
         assert!(!self.awaits_handover(), "the handover would never end");
 
-        let placeholder = Self {
-            policy: self.policy,
-            replaced_count: self.replaced_count,
-            uncertain_below: Some(END),
-            closed: true,
-            ..Self::new(self.ack_frontier(), Nonce(0))
-        };
+        let mut placeholder = Self::new(self.ack_frontier(), Nonce(0));
+        placeholder.set_policy(self.policy());
+        placeholder.replaced_count = self.replaced_count;
+        placeholder.suspend_until_handover(END);
+        placeholder.close();
         let mut table = core::mem::replace(self, placeholder);
 
         // A cut drops the indexes of keys, and a large backlog takes long to read again.
@@ -54,10 +56,13 @@ impl LeaseTable {
 
     /// Whether the table knows anything about a record at or above this offset.
     fn has_state_from(&self, from: Offset) -> bool {
-        let all_unseen = OffsetRange { from, to: END };
-
-        self.unseen.ranges_from(from).next() != Some(all_unseen)
+        self.jobs.fresh_range_from(from) != Some(OffsetRange { from, to: END })
             || self.indexed_end() > from
-            || self.later.iter_from_offset(from).next().is_some()
+            || self
+                .jobs
+                .fresh_due_times()
+                .iter_from_offset(from)
+                .next()
+                .is_some()
     }
 }

@@ -5,32 +5,79 @@
 //! were leased before the read, a slow disk would shorten the lease, and a failed read would count
 //! as a delivery. So delivery has two steps:
 //!
-//! 1. [`LeaseTable::reserve_for_delivery`] chooses offsets and hides them from other consumers.
+//! 1. [`LeaseTable::reserve`] chooses offsets and hides them from other consumers.
 //! 2. After the read, the caller [grants](LeaseTable::grant),
 //!    [defers](LeaseTable::defer_if_not_due), [releases](LeaseTable::release_reservation) or
 //!    [skips](LeaseTable::mark_done) each offset.
 //!
 //! The caller must take the second step even if its consumer has gone away. Reservations do not
 //! expire, so a forgotten reservation would hide its record for as long as the table lives.
-//!
-//! A *fresh* record is a record that is still in the table's `unseen` set. A *same-key batch*
-//! consists of records of one key that an SQS FIFO queue delivers together.
 
-use super::{GrantedLease, Held, Job, LeaseTable, OffsetRange, Standing, WaitingJobs};
+use super::job::LastLease;
+use super::{Change, GrantedLease, Job, LeaseTable, Limits, OffsetRange, Purpose, ReserveRequest};
 use crate::consumers::LeaseHolderHash;
-use crate::defaults::WAITING_RECORDS_MAX;
-use crate::ids::{MonoMs, Nonce, Offset};
+use crate::defaults::LEASES_MAX;
+use crate::ids::{MonoMs, Nonce, Offset, WallMs};
 use alloc::vec::Vec;
 
 impl LeaseTable {
-    /// Reserves up to `max` records for delivery, and returns their ranges. Those are in offset
-    /// order, or in a fair topic in the order of their turns.
-    ///
-    /// Due retries and scheduled records are chosen first, longest overdue first. Fresh records
-    /// below `hwm` fill the rest. After too many retries in a row, a new record goes first.
-    ///
-    /// `batch_is_empty` says that the consumer's response has no records yet, from any partition. A
-    /// suspected [poison message](GrantedLease::alone) is reserved only then, and by itself.
+    /// Reserves records for delivery, and returns their ranges in the order in which the consumer
+    /// gets them.
+    pub fn reserve(&mut self, mut request: ReserveRequest) -> Vec<OffsetRange> {
+        if request.purpose == Purpose::SameKeyBatches && self.limits.policy.runs {
+            return self.reserve_batches(request);
+        }
+
+        // The owner's expiry timer may not have fired yet. An overdue lease would otherwise keep
+        // hiding its record and counting towards `max_leases`.
+        self.expire(request.now);
+
+        let mut limits = self.limits;
+        if request.purpose == Purpose::Redrive {
+            limits.policy.max_leases = limits.policy.max_leases.max(LEASES_MAX as u32);
+            limits.policy.key_max_leases = None;
+            limits.has_rate = false;
+        } else {
+            request.max = request.max.min(self.rate_allowance(request.now));
+        }
+
+        if self.order.awaits_replacements(self.view(), request.hwm) {
+            return Vec::new();
+        }
+        if let Some(index) = self.order.index_mut() {
+            index.prepare_to_reserve(&mut self.jobs, &limits, request.now);
+        }
+
+        let mut reserved = Vec::new();
+        while reserved.len() < request.max
+            && let Some(job) = self.choose_job(&limits, &request)
+        {
+            // In an SQS queue, a job whose last lease has expired waits like a retry. It becomes
+            // exhausted only here, when it would be delivered once too often.
+            if limits.policy.is_at_delivery_limit(&job) {
+                self.mark_exhausted(job);
+                continue;
+            }
+
+            // If a poison message crashes its consumer, every record of the same batch loses a
+            // delivery and could end as a dead letter. So the suspect waits for an empty batch.
+            let must_run_alone = limits.policy.needs_isolated_delivery(&job);
+            if must_run_alone && !(request.batch_is_empty && reserved.is_empty()) {
+                break;
+            }
+
+            self.reserve_job(job);
+            self.count_retry(&job, &limits, &request);
+            reserved.push(job.offset);
+            if must_run_alone {
+                request.max = 1;
+            }
+        }
+
+        self.fill_with_fresh(reserved, &limits, &request)
+    }
+
+    /// Reserves up to `max` records for a plain consume.
     pub fn reserve_for_delivery(
         &mut self,
         now: MonoMs,
@@ -38,99 +85,92 @@ impl LeaseTable {
         max: usize,
         batch_is_empty: bool,
     ) -> Vec<OffsetRange> {
-        // The owner's expiry timer may not have fired yet. An overdue lease would otherwise keep
-        // hiding its record and counting towards `max_leases`.
-        self.expire(now);
-        let max = max.min(self.rate_allowance(now));
+        self.reserve(ReserveRequest {
+            batch_is_empty,
+            ..ReserveRequest::new(now, hwm, max)
+        })
+    }
 
-        if self.awaits_replacements(hwm) {
-            return Vec::new();
-        }
-        self.line_up_due_jobs(now);
-
-        let mut reserved = Vec::new();
-        while reserved.len() < max
-            && let Some(job) = self.choose_job(now, hwm)
-        {
-            // In an SQS queue, a job whose last lease has expired waits like a retry. It becomes
-            // exhausted only here, when it would be delivered once too often.
-            if self.policy.is_at_delivery_limit(&job) {
-                self.mark_exhausted(job);
-                continue;
-            }
-
-            // If a poison message crashes its consumer, every record of the same batch loses a
-            // delivery and could end as a dead letter. So the suspect waits for an empty batch.
-            let must_run_alone = self.policy.needs_isolated_delivery(&job);
-            if must_run_alone && !(batch_is_empty && reserved.is_empty()) {
+    /// Reserves one record at a time, and then those of its key that wait behind it.
+    fn reserve_batches(&mut self, request: ReserveRequest) -> Vec<OffsetRange> {
+        let ReserveRequest { now, hwm, max, .. } = request;
+        let mut offsets = Vec::new();
+        while offsets.len() < max {
+            let is_empty = request.batch_is_empty && offsets.is_empty();
+            let Some(head) = self.reserve_for_delivery(now, hwm, 1, is_empty).pop() else {
+                break;
+            };
+            offsets.push(head.from);
+            if self.runs_alone(head.from) {
                 break;
             }
 
-            match self.lines {
-                Some(_) => self.take_turn(job),
-                None => self.reserve_chosen_job(job, now, hwm),
-            }
-            reserved.push(job.offset);
-            if must_run_alone {
-                return OffsetRange::from_sorted_offsets(reserved);
-            }
+            let room = self.view().fresh_room().min(self.rate_allowance(now));
+            let rest = ReserveRequest::new(now, hwm, room.min(max - offsets.len()));
+            let order = &mut self.order;
+            offsets.extend(order.reserve_followers(&mut self.jobs, &self.limits, head.from, &rest));
         }
 
-        // A fair topic's fresh records have had their turns above.
-        if self.lines.is_some() {
-            return OffsetRange::from_sorted_offsets(reserved);
-        }
-        self.fill_with_fresh(reserved, now, hwm, max)
+        offsets.sort_unstable();
+        OffsetRange::from_sorted_offsets(offsets)
     }
 
-    /// The job to reserve next, of those that are chosen one by one.
-    fn choose_job(&self, now: MonoMs, hwm: Offset) -> Option<Job> {
-        match self.lines {
-            Some(_) => self.job_in_turn(now, hwm),
-            None => self.next_retry_or_new_job(now, hwm),
-        }
+    pub(super) fn runs_alone(&self, offset: Offset) -> bool {
+        let held = self.jobs.held().get(&offset);
+        held.is_some_and(|held| self.limits.policy.needs_isolated_delivery(&held.job))
     }
 
-    /// Reserves a retry or a scheduled job.
-    pub(super) fn reserve_waiting(&mut self, job: Job) {
-        self.take_job(job.offset);
-        self.insert_reservation(job);
+    /// Reserves a job that the order has chosen.
+    pub(super) fn reserve_job(&mut self, job: Job) {
+        let is_retry = job.was_delivered();
+        self.jobs.reserve(job);
+        self.tell_order(job.offset, Change::Reserved { is_retry });
     }
 
-    /// Adds fresh records to the `reserved` offsets, up to a total of `max`. Returns all of the
-    /// offsets as ranges, in offset order.
+    /// Adds fresh records to the `reserved` offsets, up to the request's total. Returns all of the
+    /// offsets as ranges.
     pub(super) fn fill_with_fresh(
         &mut self,
-        mut reserved: Vec<Offset>,
-        now: MonoMs,
-        hwm: Offset,
-        max: usize,
+        reserved: Vec<Offset>,
+        limits: &Limits,
+        request: &ReserveRequest,
     ) -> Vec<OffsetRange> {
-        let mut remaining = (max - reserved.len()) as u64;
-        reserved.sort_unstable();
+        let mut left = (request.max - reserved.len()) as u64;
         let mut ranges = OffsetRange::from_sorted_offsets(reserved);
 
-        while let Some(range) = self.next_fresh(hwm, remaining) {
-            self.unseen.remove(range);
-            self.keys.remove_from_deliverable(range);
-            for offset in (range.from.0..range.to.0).map(Offset) {
-                self.insert_reservation(Job::fresh(offset, now));
-            }
+        while left > 0
+            && let Some(range) = self
+                .order
+                .next_fresh(limits.on(&self.jobs), request.hwm, left)
+        {
+            self.jobs.reserve_fresh(range, request.now);
+            self.order.note(range, Change::Reserved { is_retry: false });
             self.retries_in_row = 0;
-            remaining -= range.records();
+            left -= range.records();
             ranges.push(range);
         }
 
-        // The caller reads each range separately, so merging adjacent ranges saves reads.
-        ranges.sort_unstable();
-        ranges.dedup_by(|next, range| {
-            let is_adjacent = range.to == next.from;
-            if is_adjacent {
-                range.to = next.to;
-            }
-            is_adjacent
-        });
+        self.order.arrange(&mut ranges);
         ranges
+    }
+
+    /// Whether a job could be delivered, but for this [ceiling](ReserveRequest::turn_ceiling).
+    pub fn is_above_ceiling(&self, turn_ceiling: Option<u32>, hwm: Offset) -> bool {
+        let mut request = ReserveRequest::new(MonoMs(0), hwm, 1);
+        let has_job =
+            turn_ceiling.is_some() && self.order.next_job(self.view(), &request).is_some();
+        request.turn_ceiling = turn_ceiling;
+        has_job && self.order.next_job(self.view(), &request).is_none()
+    }
+
+    /// The records of a range that are reserved, or about among the next `depth` jobs of their key.
+    pub fn offsets_needed_soon(&self, range: OffsetRange, depth: usize) -> Vec<Offset> {
+        self.order.needed_soon(&self.jobs, range, depth)
+    }
+
+    /// Whether the order of delivery tells [which records are needed](Self::offsets_needed_soon).
+    pub fn looks_ahead(&self) -> bool {
+        self.order.looks_ahead()
     }
 
     /// Leases a reserved record for `visibility_ms` from `now`.
@@ -152,10 +192,11 @@ impl LeaseTable {
         visibility_ms: u64,
     ) -> Option<GrantedLease> {
         let holder = LeaseHolderHash::from_nonce(Nonce(self.next_nonce));
-        self.grant_to_holder(holder, offset, now, visibility_ms)
+        self.grant_to_holder(holder, offset, now, visibility_ms, false)
     }
 
-    /// Leases a reserved record like [`Self::grant`], with a nonce that identifies the consumer.
+    /// Leases a reserved record like [`Self::grant`], with a nonce that identifies the consumer. A
+    /// redrive takes no token of the topic's rate.
     #[must_use]
     pub fn grant_to_holder(
         &mut self,
@@ -163,159 +204,73 @@ impl LeaseTable {
         offset: Offset,
         now: MonoMs,
         visibility_ms: u64,
+        is_redrive: bool,
     ) -> Option<GrantedLease> {
         // A same-key batch must have no gap, or the consumer would get a key's records out of
-        // order.
-        if self.is_predecessor_unleased(offset) {
-            self.release_reservation(offset, now);
-            return None;
-        }
+        // order. The previous record may have been deferred, unreadable or too large.
+        let follows_gap = self.order.follower(offset).is_some_and(|follower| {
+            !follower
+                .predecessor
+                .is_some_and(|it| self.jobs.is_leased(it))
+        });
 
         // The table's final update may have been sent during the read. The next owner would not
         // know of this lease, and would give the record to a second consumer.
-        if self.closed {
+        if follows_gap || self.limits.is_closed {
             self.release_reservation(offset, now);
             return None;
         }
-
-        // The reservation is gone if retention or a purge finished the record during the read.
-        let held = self.held.get_mut(&offset)?;
-        assert!(held.since.is_none(), "offset {offset} is not reserved");
-
-        let lease = GrantedLease {
-            nonce: holder.make_lease_nonce(self.next_nonce),
-            deliveries: held.job.deliveries.saturating_add(1),
-            until: now.plus_ms(visibility_ms.max(1)),
-            alone: self.policy.needs_isolated_delivery(&held.job),
-        };
 
         // The token is taken before the job changes, so that a refusal counts no delivery.
-        if let Some(bucket) = &mut self.bucket
-            && !bucket.spend(lease.nonce, now)
-        {
-            self.release_reservation(offset, now);
-            return None;
+        let nonce = holder.make_lease_nonce(self.next_nonce);
+        let bucket = self.bucket.as_mut().filter(|_| !is_redrive);
+        let mut lease = None;
+        self.jobs.grant(offset, now, |job| {
+            if bucket.is_some_and(|bucket| !bucket.spend(nonce, now)) {
+                return None;
+            }
+
+            let lease = lease.insert(GrantedLease {
+                nonce,
+                deliveries: job.deliveries.saturating_add(1),
+                until: now.plus_ms(visibility_ms.max(1)),
+                alone: self.limits.policy.needs_isolated_delivery(&job),
+            });
+            Some(Job {
+                due: lease.until,
+                nonce,
+                last_lease: LastLease::Open,
+                deliveries: lease.deliveries,
+                ..job
+            })
+        });
+
+        match lease {
+            Some(_) => self.next_nonce = self.next_nonce.wrapping_add(1),
+            None => self.release_reservation(offset, now),
         }
+        lease
+    }
 
-        self.next_nonce = self.next_nonce.wrapping_add(1);
-        held.since = Some(now);
-        held.job = Job {
-            due: lease.until,
-            nonce: lease.nonce,
-            standing: Standing::Open,
-            deliveries: lease.deliveries,
-            ..held.job
-        };
-
-        self.expiry.insert((lease.until, offset));
-        self.mark_changed(OffsetRange::single_offset(offset));
-        Some(lease)
+    /// Records a lease granted at `now`. Returns the time of the record's first lease, if this
+    /// table granted that.
+    pub fn track_first_lease_time(
+        &mut self,
+        offset: Offset,
+        deliveries: u32,
+        now: WallMs,
+    ) -> Option<WallMs> {
+        if deliveries == 1 {
+            self.jobs.notes.first_leases.insert(offset, now);
+        }
+        self.jobs.notes.first_leases.get(&offset).copied()
     }
 
     /// Gives a reserved record back without counting a delivery. The record is due again at `at`. A
     /// record that was marked as done during its read stays done.
     pub fn release_reservation(&mut self, offset: Offset, at: MonoMs) {
-        if let Some(Held { job, since: None }) = self.held.get(&offset).copied() {
-            self.held.remove(&offset);
+        if let Some(job) = self.jobs.reservation(offset) {
             self.requeue(Job { due: at, ..job });
         }
-    }
-
-    /// How many more records consumers may hold.
-    pub(super) fn room(&self) -> usize {
-        if self.policy.paused {
-            return 0;
-        }
-        (self.policy.max_leases as usize).saturating_sub(self.held.len())
-    }
-
-    /// How many more records may be delivered for the first time.
-    pub(super) fn fresh_room(&self) -> usize {
-        // With a low `max_leases`, a retry keeps its slot while it waits. Otherwise a topic that
-        // allows one lease in order to stay sequential would let a new record overtake the retry.
-        let retries = if self.policy.counts_retries_as_leases() {
-            self.waiting.len()
-        } else {
-            0
-        };
-        self.room().saturating_sub(retries)
-    }
-
-    /// The set of waiting jobs from which the next delivery comes, once its first job is due.
-    pub(super) fn next_due_set(&self) -> Option<&WaitingJobs> {
-        let has_retry = self.room() > 0 && self.waiting.len() > 0;
-        let has_scheduled = self.may_release_scheduled() && self.scheduled.len() > 0;
-        let set = match (has_retry, has_scheduled) {
-            (false, false) => return None,
-            (false, true) => &self.scheduled,
-            (true, true) if self.scheduled.first_due_time() < self.waiting.first_due_time() => {
-                &self.scheduled
-            }
-            (true, _) => &self.waiting,
-        };
-
-        // While the partition changes owners, the other node may have leased these jobs. And in an
-        // ordered topic, a job whose key is not indexed yet could overtake an earlier record of
-        // that key.
-        if !self.is_authoritative() || self.has_unindexed_job() {
-            return None;
-        }
-        Some(set)
-    }
-
-    /// Whether scheduled jobs may be reserved. While the wall clock is not trusted, we cannot tell
-    /// whether their due times have come, so each job would be read only to be deferred again.
-    pub(super) fn may_release_scheduled(&self) -> bool {
-        self.fresh_room() > 0 && self.clock.is_none_or(|clock| clock.is_trusted)
-    }
-
-    /// The retry or scheduled job that is longest overdue, if the table's limits allow a delivery.
-    pub(super) fn next_due_job(&self, now: MonoMs) -> Option<Job> {
-        let set = self.next_due_set()?;
-        if set.first_due_time()? > now {
-            return None;
-        }
-        set.first_due_job()
-    }
-
-    /// The next never-delivered records that the table's limits allow, at most `max`.
-    pub(super) fn next_fresh(&self, hwm: Offset, max: u64) -> Option<OffsetRange> {
-        if self.policy.ordered {
-            // Until the handover ends, we do not know which records the previous owner has
-            // finished, and so which record is the first of its key.
-            if !self.is_authoritative() {
-                return None;
-            }
-
-            // The memory limit does not apply here. Finishing a key's first record unblocks the
-            // key's other records, and the index could never shrink without that.
-            let max = max.min(self.fresh_room() as u64);
-            return self.keys.next_deliverable(hwm, max);
-        }
-
-        if self.closed || self.allowance.is_out_of_memory {
-            return None;
-        }
-
-        // A low `max_leases` must also hold across a move. Until the handover ends, we do not know
-        // how many leases the previous owner has granted.
-        if self.policy.counts_retries_as_leases() && !self.is_authoritative() {
-            return None;
-        }
-
-        // Every delivered record can become a retry. Without this limit, consumers that fail every
-        // job would make the table grow with the whole backlog.
-        let room = self
-            .fresh_room()
-            .min(WAITING_RECORDS_MAX.saturating_sub(self.tracked_job_count()));
-
-        // During a handover, the previous owner may have delivered the records below this offset.
-        let first_certain = self.uncertain_below.unwrap_or_default();
-        let OffsetRange { from, to } = self.unseen.ranges_from(first_certain).next()?;
-        let to = to.min(hwm).min(from.plus(max.min(room as u64)));
-        if from >= to {
-            return None;
-        }
-        Some(OffsetRange { from, to })
     }
 }

@@ -6,7 +6,7 @@
 //! Invariants: no delayed record is released while the wall clock is untrusted; when a trusted
 //! clock is adjusted, scheduled jobs shift with it.
 
-use super::{Held, Job, LeaseTable, OffsetRange};
+use super::{Change, Job, LeaseTable, OffsetRange, Queue};
 use crate::defaults::{GAPS_MAX, WAITING_RECORDS_MAX};
 use crate::ids::{BootTime, MonoMs, Offset, WallMs};
 
@@ -56,9 +56,9 @@ impl ClockSnapshot {
 
 impl LeaseTable {
     /// Gives the lease table the current wall and monotonic time. Call it before
-    /// [`Self::reserve_for_delivery`], and before the table is saved.
+    /// [`Self::reserve`], and before the table is saved.
     pub fn set_clock(&mut self, clock: ClockSnapshot) {
-        let known = self.clock.get_or_insert(clock);
+        let known = self.limits.clock.get_or_insert(clock);
         // The correction of an untrusted clock is not applied either: a handover may have brought
         // correct due times meanwhile.
         let is_sure =
@@ -69,8 +69,7 @@ impl LeaseTable {
             // A wrong shift would be saved and moved with the jobs, so in doubt their due times are
             // reread from the log.
             let step_ms = if is_sure { step_ms } else { i64::MAX };
-            self.scheduled.shift_due_times_earlier(step_ms);
-            self.later.shift_due_times_earlier(step_ms);
+            self.jobs.shift_schedule_earlier(step_ms);
         }
     }
 
@@ -78,26 +77,23 @@ impl LeaseTable {
     /// it. Without room for it, [`Self::defer_if_not_due`] finds it later.
     pub fn schedule_delayed_record(&mut self, offset: Offset, at: WallMs, clock: ClockSnapshot) {
         // The gap that the record leaves outlasts its job, if a backlog waits on both sides of it.
-        let has_room = !self.allowance.is_out_of_memory
-            && self.gap_count() < GAPS_MAX
-            && self.tracked_job_count() + self.later.len() < WAITING_RECORDS_MAX;
+        let has_room = !self.limits.allowance.is_out_of_memory
+            && self.jobs.gap_count() < GAPS_MAX
+            && self.jobs.count() + self.jobs.fresh_due_times().len() < WAITING_RECORDS_MAX;
         let waits = has_room
             && !clock.has_passed(at)
             && self.is_authoritative_for_offset(offset)
-            && self.unseen.contains(offset);
+            && self.jobs.is_fresh(offset);
         if !waits {
             return;
         }
-        let job = Job::fresh(offset, clock.to_mono(at));
-        self.later.remove(offset);
-        if self.keys.is_deliverable(offset) || self.may_schedule_before_indexing(offset) {
-            self.unseen.remove(OffsetRange::single_offset(offset));
-            self.keys
-                .remove_from_deliverable(OffsetRange::single_offset(offset));
-            self.hold_back(job, clock);
+
+        let due = clock.to_mono(at);
+        if self.order.may_schedule(&self.jobs, offset) {
+            self.hold_back(Job::fresh(offset, due), clock);
         } else {
             self.set_clock(clock);
-            self.later.insert(job);
+            self.jobs.set_fresh_due_time(offset, Some(due));
         }
     }
 
@@ -108,11 +104,10 @@ impl LeaseTable {
         if clock.has_passed(at) {
             return false;
         }
-        if self.keys.is_batched_behind_head(offset) {
+        if self.order.follower(offset).is_some() {
             self.release_reservation(offset, clock.mono);
             self.reschedule(offset, Some(at), clock);
-        } else if let Some(Held { job, since: None }) = self.held.get(&offset).copied() {
-            self.held.remove(&offset);
+        } else if let Some(job) = self.jobs.reservation(offset) {
             let due = clock.to_mono(at);
             self.hold_back(Job { due, ..job }, clock);
         }
@@ -120,16 +115,16 @@ impl LeaseTable {
     }
 
     fn hold_back(&mut self, job: Job, clock: ClockSnapshot) {
-        debug_assert!(self.is_done(job.offset), "a job is in two collections");
-
         self.set_clock(clock);
-        self.scheduled.insert(job);
-        self.leave_line(job.offset);
-        self.mark_changed(OffsetRange::single_offset(job.offset));
+        self.jobs.enqueue(job, Queue::Scheduled);
+        self.tell_order(job.offset, Change::Deferred);
+        self.jobs
+            .mark_changed(OffsetRange::single_offset(job.offset));
     }
 
     /// The number of records below `end` that are known to wait for their own due time.
     pub fn not_due_count_below(&self, end: Offset, now: MonoMs) -> u64 {
-        self.scheduled.count_not_due(now, end) + self.later.count_not_due(now, end)
+        self.jobs[Queue::Scheduled].count_not_due(now, end)
+            + self.jobs.fresh_due_times().count_not_due(now, end)
     }
 }

@@ -20,8 +20,8 @@
 //! - A lease is settled only with its own nonce (checked in `tests/model.rs`).
 //! - A delivery is subtracted from the count at most once (checked in `tests/deliveries.rs`).
 
-use super::job::SILENCES_MAX;
-use super::{Held, Job, LeaseTable, OffsetRange, Standing};
+use super::job::{Held, LastLease, SILENCES_MAX};
+use super::{Change, Job, LeaseTable, OffsetRange, Queue};
 use crate::ids::{MonoMs, Nonce, Offset};
 use core::fmt;
 
@@ -98,7 +98,7 @@ impl LeaseTable {
     /// Whether this table knows the current state of the record's lease. If not, the caller must
     /// wait for the handover or, if the table is closed, ask the next owner.
     pub fn is_authoritative_for_offset(&self, offset: Offset) -> bool {
-        !self.closed && self.uncertain_below.is_none_or(|end| offset >= end)
+        !self.limits.is_closed && self.limits.uncertain_below.is_none_or(|end| offset >= end)
     }
 
     /// Applies an operation to a lease.
@@ -128,7 +128,7 @@ impl LeaseTable {
         // A job keeps its last nonce after a nack or a postpone, so the nonce alone would not stop
         // a repeated request.
         let nonce_matches = job.nonce == nonce || job.nonce == uncounted(nonce);
-        if job.standing != Standing::Open || !nonce_matches {
+        if job.last_lease != LastLease::Open || !nonce_matches {
             return Err(StaleLease { offset });
         }
 
@@ -144,16 +144,6 @@ impl LeaseTable {
             job.deliveries = job.deliveries.saturating_add(1);
         }
 
-        // The record now counts as done. Every operation but an ack must reinsert the job below.
-        self.take_job(offset);
-
-        // Drop the previous failure's reason, or a dead letter could show the reason of the wrong
-        // delivery. An undeliver or an extend completes no attempt, so the reason stays.
-        if !matches!(operation, Settle::Undeliver | Settle::Extend { .. }) {
-            self.forget_failure(&mut job);
-        }
-        self.mark_changed(OffsetRange::single_offset(offset));
-
         self.apply_operation(Lease { job, since }, operation, now);
         debug_assert_eq!(
             self.is_done(offset),
@@ -162,14 +152,14 @@ impl LeaseTable {
         );
 
         // A job that has come back gives way to its successor.
-        self.settle_contested_keys(now);
+        self.replace_jobs(now);
         Ok(())
     }
 
     /// Finds the job whose current or expired lease `operation` may act on. The caller still has to
     /// check the nonce.
     fn find_lease(&self, offset: Offset, operation: Settle, now: MonoMs) -> Option<Lease> {
-        if let Some(&Held { job, since }) = self.held.get(&offset) {
+        if let Some(&Held { job, since }) = self.jobs.held().get(&offset) {
             // A reserved job still has its previous nonce, but it is being read for another
             // delivery. It has no `since`, and so no lease to settle.
             return Some(Lease { job, since: since? });
@@ -181,42 +171,50 @@ impl LeaseTable {
             return None;
         }
 
-        let sets = [&self.waiting, &self.behind, &self.exhausted];
-        let job = *sets.into_iter().find_map(|set| set.get(offset))?;
+        let job = self.jobs.find_in(&Queue::RETURNED, offset)?;
         Some(Lease { job, since: now })
     }
 
-    /// Moves the job of a valid lease to its next state. The caller has taken it out of the table.
+    /// Moves the job of a valid lease to its next state.
     fn apply_operation(&mut self, lease: Lease, operation: Settle, now: MonoMs) {
         let Lease { mut job, since } = lease;
+        let range = OffsetRange::single_offset(job.offset);
+        if matches!(operation, Settle::Ack | Settle::AckInTime) {
+            return self.mark_done(range);
+        }
+
+        // Drop the previous failure's reason, or a dead letter could show the reason of the wrong
+        // delivery. An undeliver or an extend completes no attempt, so the reason stays.
+        if !matches!(operation, Settle::Undeliver | Settle::Extend { .. }) {
+            self.jobs.notes.forget_failure(&mut job);
+        }
+        self.jobs.mark_changed(range);
         job.due = now;
 
         match operation {
-            Settle::Ack | Settle::AckInTime => {
-                self.done_count += 1;
-                self.finish(OffsetRange::single_offset(job.offset));
-            }
+            Settle::Ack | Settle::AckInTime => unreachable!("an acked job has ended"),
             Settle::Extend { visibility_ms } => {
                 job.due = now.plus_ms(visibility_ms.max(1));
-                self.insert_lease(job, since);
+                self.jobs.lease(job, since);
+                self.tell_order(job.offset, Change::Leased);
             }
             Settle::Nack { delay_ms } => {
-                job.standing = Standing::Settled;
+                job.last_lease = LastLease::Settled;
                 job.silences = 0;
                 let delay_ms = match delay_ms {
-                    0 => self.policy.backoff_ms(&job),
+                    0 => self.limits.policy.backoff_ms(&job),
                     _ => delay_ms,
                 };
                 self.requeue_after(job, delay_ms);
             }
             Settle::Postpone { delay_ms } => {
-                job.standing = Standing::Postponed;
+                job.last_lease = LastLease::Postponed;
                 job.deliveries = job.deliveries.saturating_sub(1);
                 job.silences = 0;
                 self.requeue_after(job, delay_ms);
             }
             Settle::Reject => {
-                job.standing = Standing::Rejected;
+                job.last_lease = LastLease::Rejected;
                 job.silences = 0;
                 self.requeue(job);
             }
@@ -226,7 +224,7 @@ impl LeaseTable {
                 if let Some(bucket) = &mut self.bucket {
                     bucket.refund(job.nonce, now);
                 }
-                job.standing = Standing::Settled;
+                job.last_lease = LastLease::Settled;
                 job.deliveries = job.deliveries.saturating_sub(1);
                 self.requeue(job);
             }
@@ -246,21 +244,22 @@ impl LeaseTable {
     pub fn expire(&mut self, now: MonoMs) -> usize {
         // While the partition changes owners, the other node may have accepted an extend or an ack
         // for a lease that looks overdue here.
-        if !self.is_authoritative() {
+        if !self.limits.is_authoritative() {
             return 0;
         }
 
         let mut expired = 0;
-        while let Some(&(expires_at, offset)) = self.expiry.first()
+        while let Some(&(expires_at, offset)) = self.jobs.expiries().first()
             && expires_at <= now
         {
-            let job = self.remove_job(offset).expect("a lease has its job");
+            let mut job = self.jobs.held()[&offset].job;
+            self.jobs.notes.forget_failure(&mut job);
             self.retry_unsettled(job);
-            self.mark_changed(OffsetRange::single_offset(offset));
+            self.jobs.mark_changed(OffsetRange::single_offset(offset));
             expired += 1;
         }
 
-        self.settle_contested_keys(now);
+        self.replace_jobs(now);
         expired
     }
 
@@ -268,6 +267,16 @@ impl LeaseTable {
     /// The backoff counts from that time, so noticing an expiry late does not add to the delay.
     fn retry_unsettled(&mut self, job: Job) {
         let silences = job.silences.saturating_add(1).min(SILENCES_MAX);
-        self.requeue_after(Job { silences, ..job }, self.policy.backoff_ms(&job));
+        self.requeue_after(Job { silences, ..job }, self.limits.policy.backoff_ms(&job));
+    }
+
+    /// Requeues a job that is due `delay_ms` after the time that it has.
+    fn requeue_after(&mut self, job: Job, delay_ms: u64) {
+        if delay_ms > 0 {
+            self.tell_order(job.offset, Change::Deferred);
+        }
+
+        let due = job.due.plus_ms(delay_ms);
+        self.requeue(Job { due, ..job });
     }
 }

@@ -1,8 +1,11 @@
 //! Tests of the lease table: its cases. `model` has random histories.
 
 use super::*;
-use crate::budget::IndexRoom;
+use crate::budget::{IndexRoom, TableAllowance};
 use crate::defaults::{ACKED_AHEAD_MAX, LEASES_MAX};
+use crate::ids::WallMs;
+use alloc::collections::BTreeSet;
+use alloc::string::String;
 
 mod ahead;
 mod counts;
@@ -79,6 +82,19 @@ fn table_with(max_leases: usize, max_deliveries: Option<u32>) -> LeaseTable {
         ..DeliveryPolicy::default()
     });
     t
+}
+
+fn reserve_for(
+    purpose: Purpose,
+    t: &mut LeaseTable,
+    now: u64,
+    hwm: u64,
+    max: usize,
+) -> Vec<OffsetRange> {
+    t.reserve(ReserveRequest {
+        purpose,
+        ..ReserveRequest::new(MonoMs(now), Offset(hwm), max)
+    })
 }
 
 /// Takes and grants.
@@ -334,13 +350,13 @@ fn bounds_change_while_records_are_out() {
     let mut t = table_with(4, None);
     let got = deliver(&mut t, 0, u64::MAX, usize::MAX);
     assert_eq!(got.len(), 4);
-    t.set_policy(table_with(2, None).policy);
+    t.set_policy(table_with(2, None).policy());
     for (offset, grant) in [&got[1], &got[3]] {
         t.settle(*offset, grant.nonce, Settle::Ack, MonoMs(1))
             .unwrap();
         assert!(deliver(&mut t, 1, u64::MAX, usize::MAX).is_empty());
     }
-    t.set_policy(table_with(100, None).policy);
+    t.set_policy(table_with(100, None).policy());
     assert_eq!(deliver(&mut t, 1, u64::MAX, usize::MAX).len(), 98);
 }
 

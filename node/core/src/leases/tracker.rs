@@ -43,7 +43,7 @@ impl ChangeTracker {
             _ => self.dirty.push(run),
         }
         if self.dirty.len() >= RUNS_MAX {
-            self.sort_and_merge_ranges();
+            OffsetRange::sort_and_merge(&mut self.dirty);
             if self.dirty.len() >= RUNS_MAX / 2 {
                 let joined = self.dirty.chunks(2).map(|pair| OffsetRange {
                     from: pair[0].from,
@@ -52,18 +52,6 @@ impl ChangeTracker {
                 self.dirty = joined.collect();
             }
         }
-    }
-
-    /// Sorts the changed offset ranges, and merges those that touch.
-    pub(super) fn sort_and_merge_ranges(&mut self) {
-        self.dirty.sort_unstable();
-        self.dirty.dedup_by(|next, run| {
-            let touch = next.from <= run.to;
-            if touch {
-                run.to = run.to.max(next.to);
-            }
-            touch
-        });
     }
 
     /// Marks the offsets of the last update as unsent again.

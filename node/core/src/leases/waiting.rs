@@ -68,6 +68,11 @@ impl WaitingJobs {
         jobs.iter().find(|job| job.due == *due).copied()
     }
 
+    /// The same, if it is due by `now`.
+    pub(super) fn first_due_by(&self, now: MonoMs) -> Option<Job> {
+        (self.first_due_time()? <= now).then(|| self.first_due_job())?
+    }
+
     pub(super) fn get(&self, offset: Offset) -> Option<&Job> {
         let (_, chunk) = self.chunks.range(..=offset).next_back()?;
         let at = chunk.jobs.binary_search_by_key(&offset, |job| job.offset);
@@ -221,7 +226,7 @@ impl WaitingJobs {
     }
 
     pub(super) fn remove_range(&mut self, run: OffsetRange) {
-        loop {
+        while self.len > 0 {
             let next = self.iter_from_offset(run.from).next().map(|job| job.offset);
             let Some(first) = next.filter(|first| *first < run.to) else {
                 return;

@@ -127,8 +127,8 @@ impl Shard {
         let now = mono_ms();
         partition.expire_leases(now);
         let runs = partition
-            .leases
-            .borrow_mut()
+            .change_leases()
+            .table()
             .reserve_for_dead_letter(now, DEAD_LETTER_BATCH);
         if runs.is_empty() {
             return Ok(false);
@@ -260,11 +260,10 @@ WireFault::new(ErrorCode::Unavailable, message).hint("try again shortly")
         offsets.sort_unstable();
         let dead_letter_count = &partition.signals.flow.dead_letters;
         dead_letter_count.update(|sum| sum + offsets.len() as u64);
+        let change = partition.change_leases();
         for run in OffsetRange::from_sorted_offsets(offsets) {
-            partition.leases.borrow_mut().mark_done(run);
+            change.table().mark_done(run);
         }
-        // Dead-lettering a record unblocks the next record with the same key.
-        partition.publish_readiness();
         result
     }
 }
@@ -276,6 +275,7 @@ impl Partition {
         &self,
         runs: Vec<OffsetRange>,
     ) -> (Vec<(Offset, Record)>, Result<(), Obstacle>) {
+        let change = self.change_leases();
         let mut letters = Vec::new();
         let mut bytes = 0;
 
@@ -296,14 +296,14 @@ impl Partition {
                 };
 
                 for (offset, record) in batch.records.iter().filter(|(offset, _)| *offset < to) {
-                    self.skip_missing_offsets(&batch, from, *offset);
+                    self.skip_missing_offsets(&change, &batch, from, *offset);
                     from = offset.plus(1);
                     bytes += record.bytes();
                     letters.push((*offset, record.to_record()));
                 }
 
                 let next = batch.next.min(to);
-                self.skip_missing_offsets(&batch, from, next);
+                self.skip_missing_offsets(&change, &batch, from, next);
                 from = from.max(next);
             }
         }

@@ -10,13 +10,14 @@ use crate::limits::{
     DEAD_LETTER_WAIT_MS, DELIVERY_BUDGET_MS, DUE_SCAN_BUDGET_MS, RECONCILE_RETRY_MS,
 };
 use crate::partition::Partition;
+use crate::partition::leases::LeaseChange;
 use crate::partition::read_failures::unreadable_partition_error;
 use crate::partition::scheduling::due_time_of_record;
 use narad_base::clock::{mono_ms, wall_ms};
 use narad_base::messages::{DeliveredRecord, LeaseRef, LeaseRequest};
 use narad_base::{failpoint, faults};
 use narad_core::ids::{MonoMs, Offset, PartitionKey};
-use narad_core::leases::{LeaseTable, OffsetRange};
+use narad_core::leases::{OffsetRange, Purpose, ReserveRequest};
 use narad_core::meta::Topic;
 use narad_core::reclaim::partition_log_was_created;
 use narad_storage::{ReadBatch, StorageError};
@@ -39,6 +40,7 @@ struct Taken {
 /// Offsets reserved in the lease table. Dropping this gives back those not yet granted or skipped.
 struct ReservedRuns<'a> {
     partition: &'a Partition,
+    change: &'a LeaseChange<'a>,
     /// The reserved offset ranges. Each range's `from` advances as its offsets are handled.
     runs: Vec<OffsetRange>,
 }
@@ -47,15 +49,28 @@ impl Drop for ReservedRuns<'_> {
     fn drop(&mut self) {
         for run in self.runs.iter_mut().filter(|run| run.from < run.to) {
             self.partition.drop_kept_if_out_of_room(*run);
-            self.partition.give_back(run, mono_ms());
+            give_back(self.change, run, mono_ms());
         }
-        self.partition.on_lease_table_changed();
     }
+}
+
+/// Releases the rest of a reserved offset range, to become deliverable again at `at`.
+fn give_back(change: &LeaseChange, run: &mut OffsetRange, at: MonoMs) {
+    for offset in run.from.0..run.to.0 {
+        change.table().release_reservation(Offset(offset), at);
+    }
+    run.from = run.to;
 }
 
 impl Partition {
     /// Skips offsets for which a read has found no record.
-    pub(super) fn skip_missing_offsets(&self, read: &ReadBatch, from: Offset, to: Offset) {
+    pub(super) fn skip_missing_offsets(
+        &self,
+        change: &LeaseChange,
+        read: &ReadBatch,
+        from: Offset,
+        to: Offset,
+    ) {
         // A closed partition's files may have been deleted under the read.
         if from >= to || self.is_closed() {
             return;
@@ -70,7 +85,7 @@ impl Partition {
             tracing::error!(copy = %self.copy, %from, %to, "failed to read corrupt records; skipping them. narad verify lists them");
             self.ctx.metrics.skipped_records.inc_by(damaged);
         }
-        self.leases.borrow_mut().mark_done(run);
+        change.table().mark_done(run);
     }
 
     /// Leases ready records, passing over those that are damaged, not due, or blocked by an earlier
@@ -140,15 +155,17 @@ impl Partition {
     ) -> Taken {
         let clock = self.ctx.clock.time_for_lease_table();
         let now = clock.mono;
-        self.leases.borrow_mut().set_clock(clock);
+        self.leases.set_clock(clock);
         self.trim_leases_to_log_start();
         self.expire_leases(now);
         self.check_lease_table_limits();
 
-        let takes_turns = self.leases.borrow().policy().takes_turns();
+        let looks_ahead = self.leases.borrow().looks_ahead();
+        let change = &self.change_leases();
         let mut reserved = ReservedRuns {
             partition: self,
-            runs: self.reserve(request, now, end),
+            change,
+            runs: self.reserve(change, request, now, end),
         };
         let mut taken = Taken::default();
         let mut bytes = 0usize;
@@ -164,7 +181,7 @@ impl Partition {
 
                 let count = usize::try_from(run.to.0 - run.from.0).unwrap_or(usize::MAX);
                 let bytes_left = request.max_bytes.saturating_sub(bytes).max(1);
-                let read = if !takes_turns {
+                let read = if !looks_ahead {
                     self.read_for_delivery(run.from, count, bytes_left).await
                 } else if let Some(batch) = self.delivery.kept.take_front(*run, bytes_left) {
                     Ok(batch)
@@ -177,10 +194,12 @@ impl Partition {
                     // The read made no progress. Dropping `reserved` gives the rest of the run
                     // back.
                     Ok(batch) if batch.next <= run.from => break,
-                    Ok(batch) => bytes += self.grant(run, batch, request, topic, &mut taken),
+                    Ok(batch) => {
+                        bytes += self.grant(change, run, batch, request, topic, &mut taken)
+                    }
                     Err(error) => {
                         self.set_consumer_read_error(run.from, &error);
-                        self.give_back(run, mono_ms().plus_ms(RECONCILE_RETRY_MS));
+                        give_back(change, run, mono_ms().plus_ms(RECONCILE_RETRY_MS));
                     }
                 }
             }
@@ -195,32 +214,39 @@ impl Partition {
 
     /// Reserves the offsets for a request, but not many more than its limit of bytes will hold.
     /// Each one too many has to be given back, and is then reserved again by the next request.
-    fn reserve(&self, request: &LeaseRequest, now: MonoMs, hwm: Offset) -> Vec<OffsetRange> {
+    fn reserve(
+        &self,
+        change: &LeaseChange,
+        request: &LeaseRequest,
+        now: MonoMs,
+        hwm: Offset,
+    ) -> Vec<OffsetRange> {
         let fitting = self.delivery.records_fitting_in(request.max_bytes);
-        let max_records = request.max_records.min(fitting);
-        let ahead = request.ahead.min(fitting - max_records);
-
-        let reserve = if request.runs {
-            LeaseTable::reserve_same_key_batches
-        } else if request.redrive {
-            LeaseTable::reserve_for_redrive
-        } else {
-            LeaseTable::reserve_for_delivery
+        let mut wanted = ReserveRequest {
+            now,
+            hwm,
+            max: request.max_records.min(fitting),
+            batch_is_empty: !request.has_records,
+            turn_ceiling: request.turn_ceiling,
+            purpose: match (request.runs, request.redrive) {
+                (true, _) => Purpose::SameKeyBatches,
+                (false, true) => Purpose::Redrive,
+                (false, false) => Purpose::Consume,
+            },
         };
-        let is_response_empty = !request.has_records;
-        let mut leases = self.leases.borrow_mut();
-        leases.with_turn_ceiling(request.turn_ceiling, |leases| {
-            let mut runs = reserve(leases, now, hwm, max_records, is_response_empty);
-            if ahead > 0 {
-                leases.reserve_ahead(&mut runs, now, hwm, ahead);
-            }
-            runs
-        })
+        let mut runs = change.table().reserve(wanted);
+
+        wanted.max = request.ahead.min(fitting - wanted.max);
+        if wanted.max > 0 {
+            change.table().reserve_ahead(&mut runs, wanted);
+        }
+        runs
     }
 
     /// Leases the records read from the front of a reserved offset range, and returns their bytes.
     fn grant(
         &self,
+        change: &LeaseChange,
         run: &mut OffsetRange,
         mut batch: ReadBatch,
         request: &LeaseRequest,
@@ -242,10 +268,10 @@ impl Partition {
                 gap_end = offset;
                 break;
             }
-            self.skip_missing_offsets(&batch, run.from, offset);
+            self.skip_missing_offsets(change, &batch, run.from, offset);
             run.from = offset.plus(1);
 
-            let mut leases = self.leases.borrow_mut();
+            let mut leases = change.table();
             if let Some(due_time) = due_time_of_record(&leases, offset, &record)
                 && leases.defer_if_not_due(
                     offset,
@@ -264,10 +290,8 @@ impl Partition {
             }
 
             bytes += record.bytes();
-            let grant = match request.redrive {
-                true => leases.grant_for_redrive(request.holder, offset, now, visibility_ms),
-                false => leases.grant_to_holder(request.holder, offset, now, visibility_ms),
-            };
+            let grant =
+                leases.grant_to_holder(request.holder, offset, now, visibility_ms, request.redrive);
             let Some(grant) = grant else {
                 // Retention deleted the record during the read, the partition was handed over, a
                 // key's run has ended, or the rate was lowered.
@@ -289,25 +313,16 @@ impl Partition {
         }
 
         let next = batch.next.min(run.to);
-        self.skip_missing_offsets(&batch, run.from, next);
+        self.skip_missing_offsets(change, &batch, run.from, next);
         run.from = run.from.max(next);
 
         // Skip the whole gap in the log, or a consumer of single records would need one read per
         // lost record.
         if gap_end > run.to {
             let undelivered = self.leases.borrow().undelivered_range_from(run.to);
-            self.skip_missing_offsets(&batch, run.to, undelivered.to.min(gap_end));
+            self.skip_missing_offsets(change, &batch, run.to, undelivered.to.min(gap_end));
         }
         bytes
-    }
-
-    /// Releases the rest of a reserved offset range, to become deliverable again at `at`.
-    fn give_back(&self, run: &mut OffsetRange, at: MonoMs) {
-        let mut leases = self.leases.borrow_mut();
-        for offset in run.from.0..run.to.0 {
-            leases.release_reservation(Offset(offset), at);
-        }
-        run.from = run.to;
     }
 
     /// Reads records for consumers, skipping disk blocks whose reads have failed for too long.

@@ -12,6 +12,7 @@ use crate::limits::{
     DUE_SCAN_RECORDS, LOG_SCAN_BATCH_BYTES, RECONCILE_RETRY_MS, SENT_TIMESTAMP_TOLERANCE_MS,
 };
 use crate::partition::Partition;
+use crate::partition::leases::LeaseChange;
 use crate::partition::scheduling::due_time_of_record;
 use crate::partition::takeover::TakeoverStep;
 use narad_base::clock::mono_ms;
@@ -118,7 +119,7 @@ impl Partition {
             .delivery
             .take_doubt(|| self.ctx.clock.time_for_lease_table().is_trusted)
         {
-            self.leases.borrow_mut().restart_due_time_review();
+            self.change_leases().table().restart_due_time_review();
         }
         while self.may_consume() && self.leases.borrow().due_time_review_offset().is_some() {
             let guard = self.delivery.lock().await;
@@ -139,43 +140,42 @@ impl Partition {
         }
 
         self.update_memory_pressure();
-        let has_indexed = self.index_prepared_keys() || Box::pin(self.read_keys(end, wanted)).await;
-        let has_caught_up = self.leases.borrow_mut().catch_up(mono_ms());
-        if has_indexed || has_caught_up {
-            self.on_lease_table_changed();
-        }
+        let change = self.change_leases();
+        let has_indexed = self.index_prepared_keys(&change)
+            || Box::pin(self.read_keys(&change, end, wanted)).await;
+        let has_caught_up = change.table().catch_up(mono_ms());
+        change.end(has_indexed || has_caught_up);
         has_indexed || has_caught_up
     }
 
     /// Reads the keys that the lease table needs next, and returns whether there were any. Jobs and
     /// fresh records get a read each, so that neither can keep the other waiting.
-    async fn read_keys(&self, end: Offset, wanted: usize) -> bool {
+    async fn read_keys(&self, change: &LeaseChange<'_>, end: Offset, wanted: usize) -> bool {
         let mut has_advanced = false;
 
         let jobs = self.leases.borrow().jobs_to_index(mono_ms(), wanted);
         if let Some(jobs) = jobs {
             let count = (jobs.to.0 - jobs.from.0) as usize;
-            has_advanced = self.index_records(jobs.from, count).await;
+            // The next read has to know what these keys take of the memory.
+            let change = self.change_leases();
+            has_advanced = self.index_records(&change, jobs.from, count).await;
 
             if !has_advanced {
                 let retry_at = mono_ms().plus_ms(RECONCILE_RETRY_MS);
-                self.leases
-                    .borrow_mut()
-                    .retry_key_later(jobs.from, retry_at);
+                change.table().retry_key_later(jobs.from, retry_at);
             }
-            self.on_lease_table_changed();
         }
 
         let first = self.leases.borrow().next_key_index_offset(end, wanted);
         if let Some(first) = first {
             let count = self.leases.borrow().key_batch_records();
-            has_advanced |= self.index_records(first, count).await;
+            has_advanced |= self.index_records(change, first, count).await;
         }
         has_advanced
     }
 
     /// Offers records to the lease table's index, and returns whether the read has passed any.
-    async fn index_records(&self, first: Offset, count: usize) -> bool {
+    async fn index_records(&self, change: &LeaseChange<'_>, first: Offset, count: usize) -> bool {
         let read = self
             .read_for_delivery(first, count, LOG_SCAN_BATCH_BYTES)
             .await;
@@ -192,16 +192,16 @@ impl Partition {
         let mut at = first;
         let mut is_accepted = true;
         for (offset, record) in &batch.records {
-            self.skip_missing_offsets(&batch, at, *offset);
+            self.skip_missing_offsets(change, &batch, at, *offset);
             at = offset.plus(1);
 
-            let mut table = self.leases.borrow_mut();
+            let mut table = change.table();
             is_accepted = is_accepted && table.accepts_next_key();
             if is_accepted {
                 table.index_record(summarize_key(*offset, record.get(), record.stored()), clock);
             }
         }
-        self.skip_missing_offsets(&batch, at, batch.next);
+        self.skip_missing_offsets(change, &batch, at, batch.next);
 
         self.schedule_due_times_of(&batch);
         batch.next > first
@@ -235,7 +235,8 @@ impl Partition {
         if pending_review() == Some(review) {
             self.check_lease_table_limits();
             let clock = self.ctx.clock.time_for_lease_table();
-            let mut table = self.leases.borrow_mut();
+            let change = self.change_leases();
+            let mut table = change.table();
             self.delivery.record_due_time_review(clock.is_trusted);
             for (offset, record) in batch.iter().flat_map(|batch| &batch.records) {
                 let due_time = due_time_of_record(&table, *offset, record);
@@ -246,8 +247,6 @@ impl Partition {
             // progress.
             let next = batch.map(|batch| batch.next);
             table.set_due_time_review_offset(next.filter(|next| from < *next && *next < hwm));
-            drop(table);
-            self.on_lease_table_changed();
         }
 
         true

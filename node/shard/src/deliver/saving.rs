@@ -14,8 +14,8 @@ use narad_storage::{Flush, StorageError};
 use std::rc::Rc;
 
 impl Partition {
-    /// Call after every change of the lease table: passes the frontier to the log, requests a save,
-    /// counts its memory and schedules the next deadline.
+    /// Ends each [change](Self::change_leases) of the lease table, or of the ids: passes the
+    /// frontier to the log, requests a save, counts the memory and publishes the readiness.
     pub(crate) fn on_lease_table_changed(&self) {
         let table = self.leases.borrow();
         if table.has_unsent_changes(LeaseUpdateReceiver::Journal) {
@@ -63,11 +63,11 @@ impl Shard {
     ) -> Result<bool, StorageError> {
         let Partition { log, leases, .. } = partition;
         for _ in 0..max_updates {
-            leases
-                .borrow_mut()
-                .set_clock(self.ctx.clock.time_for_lease_table());
+            leases.set_clock(self.ctx.clock.time_for_lease_table());
             let clock = || self.ctx.clock.mono_and_trusted_wall();
-            let saved = log.save_leases_with(leases, clock, flush).await;
+            let saved = log
+                .save_leases_with(leases.for_copying(), clock, flush)
+                .await;
 
             // A failed save of the lease table must not block the removal of the partition's
             // previous owner.

@@ -228,7 +228,8 @@ impl Partition {
         let reason = verdict.reason.as_deref();
 
         self.extend_leases_after_stall(now);
-        let mut table = self.leases.borrow_mut();
+        let change = self.change_leases();
+        let mut table = change.table();
         let settled = leases.iter().map(|lease| {
             let result = table.settle(lease.offset, lease.nonce, how, now);
             if let (Ok(()), Some(reason)) = (result, reason) {
@@ -248,9 +249,6 @@ impl Partition {
             result.map_err(|_| faults::stale_lease(&self.label()))
         });
 
-        let results = settled.collect();
-        drop(table);
-        self.on_lease_table_changed();
-        results
+        settled.collect()
     }
 }

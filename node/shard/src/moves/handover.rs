@@ -150,6 +150,7 @@ impl Shard {
             .saturating_sub(partition.log.start().0) as usize;
         let updates_max = LEASE_SYNC_UPDATES_MAX + record_count / LEASE_UPDATE_CHANGES_MAX;
 
+        let change = partition.change_leases();
         while partition.leases.borrow().awaits_handover() {
             // A handover follows the copy session, and is granted without that session's token.
             let is_handover = true;
@@ -170,10 +171,7 @@ impl Shard {
                     if update_count < updates_max
                         && previous_owner.stream.accept_response(request) =>
                 {
-                    partition
-                        .leases
-                        .borrow_mut()
-                        .apply_handover_update(&update, now);
+                    change.table().apply_handover_update(&update, now);
                     answered_at = now;
                     failures_in_a_row = 0;
                     update_count += 1;
@@ -197,7 +195,7 @@ impl Shard {
                         copy = %partition.copy, from = %previous_owner.node, cause,
                         "failed to get the old owner's leases; some jobs may run twice"
                     );
-                    partition.leases.borrow_mut().give_up_handover(now);
+                    change.table().give_up_handover(now);
                     self.ctx.metrics.handovers_unanswered.inc();
                 }
             }
@@ -205,7 +203,7 @@ impl Shard {
 
         partition.start_lease_table_indexing();
         partition.request_lease_table_save();
-        partition.on_lease_table_changed();
+        drop(change);
         partition.signals.topic.changes.notify_waiters();
     }
 
@@ -215,7 +213,7 @@ impl Shard {
         let now = state.assignment(partition.key());
         if now.is_some_and(|now| now.epoch > partition.copy.epoch) {
             let leaving = (
-                partition.leases.clone(),
+                partition.leases.for_copying().clone(),
                 partition.delivery.dead_letter_lock().clone(),
             );
             self.moves
@@ -260,7 +258,7 @@ impl Shard {
 
         let table_and_lock = match partition {
             Some(partition) => Some((
-                partition.leases.clone(),
+                partition.leases.for_copying().clone(),
                 partition.delivery.dead_letter_lock().clone(),
             )),
             // A closed partition leaves its table behind for its next owner.

@@ -42,8 +42,7 @@ impl Shard {
         self.set_open_state(slot, PartitionOpenState::Idle);
         partition.abort_copy_session();
         partition.feeders.take();
-        partition.leases.borrow_mut().close();
-        partition.publish_readiness();
+        partition.change_leases().table().close();
         self.keep_leases_for_handover(&partition);
 
         partition.wait_for_appends().await;

@@ -63,10 +63,9 @@ impl Shard {
         reconcile_child_cursors(&self.ctx.applied_metadata(), &log);
 
         stopped.extend_leases_after_stall(mono_ms());
-        let leases = stopped.leases.borrow_mut().take_for_recovered_log(hwm);
-        log.discard_recovered_leases();
         // Consumers must hear that this partition is empty before they hear of the new one.
-        stopped.on_lease_table_changed();
+        let leases = stopped.change_leases().table().take_for_recovered_log(hwm);
+        log.discard_recovered_leases();
 
         let partition = self.new_partition(log, leases, assignment);
         partition.claims.inherit(&stopped.claims);

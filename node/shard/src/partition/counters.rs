@@ -70,9 +70,7 @@ impl Partition {
 
     /// The partition's counters, with a preview of what `retention` would delete.
     pub(crate) fn counters(&self, retention: Retention) -> PartitionCounters {
-        self.leases
-            .borrow_mut()
-            .set_clock(self.ctx.clock.time_for_lease_table());
+        self.leases.set_clock(self.ctx.clock.time_for_lease_table());
         let expiring =
             (retention != Retention::default()).then(|| self.preview_retention(retention));
 

@@ -87,20 +87,22 @@ impl Partition {
         stalls.observe(now);
         let resumed_at = stalls.resumed_at.get();
         if self.timer.resumed_at.replace(resumed_at) < resumed_at {
-            self.leases.borrow_mut().extend_leases_by_grace(resumed_at);
-            self.on_lease_table_changed();
+            self.change_leases()
+                .table()
+                .extend_leases_by_grace(resumed_at);
         }
     }
 
     /// Ends the leases whose time is over.
     pub(crate) fn expire_leases(&self, now: MonoMs) {
         self.extend_leases_after_stall(now);
-        let expired = self.leases.borrow_mut().expire(now);
+        let change = self.change_leases();
+        let expired = change.table().expire(now);
         if expired > 0 {
             self.ctx.metrics.expired_leases.inc_by(expired as u64);
             self.count_failures(expired as u64);
-            self.on_lease_table_changed();
         }
+        change.end(expired > 0);
     }
 }
 

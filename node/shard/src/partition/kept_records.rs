@@ -182,7 +182,7 @@ impl KeptRecords {
     /// Drops the first records while they are done, and all if the topic is no longer fair.
     pub(crate) fn drop_unwanted(&self, table: &LeaseTable) {
         while let Some(first) = self.first_offset()
-            && (!table.policy().takes_turns() || table.is_done(first))
+            && (!table.looks_ahead() || table.is_done(first))
         {
             let taken = self.take(first);
             assert!(taken.is_some(), "a window begins with a record");

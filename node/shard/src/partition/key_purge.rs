@@ -154,8 +154,7 @@ impl Partition {
             return Err(out_of_memory(shortage));
         }
 
-        let record_count = self.leases.borrow_mut().purge_found(step);
-        self.on_lease_table_changed();
+        let record_count = self.change_leases().table().purge_found(step);
         record_count.ok_or(PassStop::Moved)
     }
 }

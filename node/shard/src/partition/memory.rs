@@ -136,7 +136,7 @@ impl Partition {
     /// Tells the lease table what the node has memory for, and returns that.
     pub(crate) fn update_memory_pressure(&self) -> TableAllowance {
         let allowance = self.memory.allowance();
-        self.leases.borrow_mut().set_allowance(allowance);
+        self.leases.set_allowance(allowance);
         allowance
     }
 

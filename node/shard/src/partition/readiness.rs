@@ -119,8 +119,7 @@ impl Shard {
         }
         known.set(Some(clock));
         for partition in self.all_open_partitions() {
-            partition.leases.borrow_mut().set_clock(clock);
-            partition.publish_readiness();
+            partition.change_leases().table().set_clock(clock);
         }
     }
 }

@@ -54,7 +54,7 @@ impl Partition {
         queue_delay_ms: Option<u64>,
     ) {
         if self.leases.borrow().policy().queue_delay_ms != queue_delay_ms {
-            self.leases.borrow_mut().restart_due_time_review();
+            self.change_leases().table().restart_due_time_review();
             self.start_lease_table_indexing();
         } else if !dues.is_empty() {
             self.schedule(dues.into_iter().map(|(index, at)| (base.plus(index), at)));
@@ -79,12 +79,10 @@ impl Partition {
     fn schedule(&self, dues: impl Iterator<Item = (Offset, WallMs)>) {
         self.check_lease_table_limits();
         let clock = self.ctx.clock.time_for_lease_table();
-        let mut table = self.leases.borrow_mut();
+        let change = self.change_leases();
         for (offset, at) in dues {
-            table.schedule_delayed_record(offset, at, clock);
+            change.table().schedule_delayed_record(offset, at, clock);
         }
-        drop(table);
-        self.on_lease_table_changed();
     }
 
     /// Reads ahead and schedules the due times of undelivered records, so that the next ready one
@@ -97,11 +95,17 @@ impl Partition {
                 .read_for_delivery(first, DUE_SCAN_RECORDS, LOG_SCAN_BATCH_BYTES)
                 .await
         {
-            for run in &batch.removed {
-                self.leases.borrow_mut().mark_done(*run);
-            }
-            self.schedule_due_times_of(&batch);
+            self.learn_from(&batch);
         }
+    }
+
+    /// Tells the lease table of the records that compaction has removed, and of the due times.
+    pub(crate) fn learn_from(&self, batch: &ReadBatch) {
+        let change = self.change_leases();
+        for range in &batch.removed {
+            change.table().mark_done(*range);
+        }
+        self.schedule_due_times_of(batch);
     }
 
     /// Makes the node refuse new delayed records well before the waiting ones would block the

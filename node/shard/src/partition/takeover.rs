@@ -8,6 +8,7 @@
 
 use super::Partition;
 use super::dedup::PreparedTable;
+use super::leases::LeaseChange;
 use super::prepared::Prepared;
 use narad_base::messages::TakeoverCost;
 use narad_core::ids::Offset;
@@ -102,11 +103,11 @@ impl Partition {
     }
 
     /// Indexes some keys that the move has brought, and returns whether it did.
-    pub(crate) fn index_prepared_keys(&self) -> bool {
+    pub(crate) fn index_prepared_keys(&self, change: &LeaseChange) -> bool {
         let mut prepared = self.takeover.prepared.borrow_mut();
         prepared.as_mut().is_some_and(|prepared| {
             let clock = self.ctx.clock.time_for_lease_table();
-            prepared.index_keys(&mut self.leases.borrow_mut(), clock)
+            prepared.index_keys(&mut change.table(), clock)
         })
     }
 

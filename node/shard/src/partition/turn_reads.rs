@@ -122,7 +122,7 @@ impl Partition {
         // Each turn frees a record, so a key holds half of its share on average. The last quarter
         // of the room is handed out ever more sparingly: once it is full, each job takes a read.
         let shared_bytes = 2 * room_bytes.min(4 * *free_bytes);
-        let share_bytes = shared_bytes / table.waiting_key_count().max(1) as u64;
+        let share_bytes = shared_bytes / table.index_size().ready_key_count.max(1) as u64;
         let turns = usize::try_from(share_bytes / kept_record_bytes).unwrap_or(usize::MAX);
 
         let mut needed = table.offsets_needed_soon(span.offsets(), turns);
@@ -135,7 +135,7 @@ impl Partition {
         (span.bytes() <= worth_bytes).then_some(TurnRead {
             span,
             needed,
-            is_memory_ample: table.lined_up_count() as u64 * kept_record_bytes <= room_bytes,
+            is_memory_ample: table.index_size().record_count * kept_record_bytes <= room_bytes,
         })
     }
 

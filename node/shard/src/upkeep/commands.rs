@@ -286,21 +286,12 @@ impl Shard {
         // Wait for dead letters in flight, which would otherwise arrive after the purge has
         // returned.
         let dead_letter_guard = partition.delivery.dead_letter_lock().lock().await;
-        let records = partition.leases.borrow_mut().purge(end);
+        let records = partition.change_leases().table().purge(end);
         drop(dead_letter_guard);
 
-        match records {
-            Some(records) => self.save_purge(partition, records).await,
-            None => Ok(QueueCommandOutcome::default()),
-        }
-    }
-
-    pub(super) async fn save_purge(
-        &self,
-        partition: &Rc<Partition>,
-        records: u64,
-    ) -> Result<QueueCommandOutcome, WireFault> {
-        partition.on_lease_table_changed();
+        let Some(records) = records else {
+            return Ok(QueueCommandOutcome::default());
+        };
         partition.update_delayed_backpressure();
 
         let has_ids = partition.dedup_window_start_offset().is_some();
@@ -341,13 +332,13 @@ impl Shard {
         match action {
             JobAction::GiveBack => {
                 let result = partition
-                    .leases
-                    .borrow_mut()
+                    .change_leases()
+                    .table()
                     .give_back_by_operator(offset, now);
                 result.map_err(|why| not_given_back(why, partition, offset))?;
             }
             JobAction::DeadLetter => self.dead_letter_by_operator(partition, &job, by).await?,
-            JobAction::Discard => partition.leases.borrow_mut().mark_done(run),
+            JobAction::Discard => partition.change_leases().table().mark_done(run),
         }
 
         partition.claims.remove(offset);
@@ -374,12 +365,11 @@ impl Shard {
 
     /// Makes the effect of an operator's command durable. `records` is the number of records that
     /// it changed.
-    async fn save_command(
+    pub(super) async fn save_command(
         &self,
         partition: &Partition,
         records: u64,
     ) -> Result<QueueCommandOutcome, WireFault> {
-        partition.on_lease_table_changed();
         let save = async {
             self.save_leases(partition, usize::MAX).await?;
             // Another task may still be writing the partition's ack position to disk.

@@ -90,11 +90,7 @@ impl Partition {
                     .await
                 && batch.next > at
             {
-                for range in &batch.removed {
-                    self.leases.borrow_mut().mark_done(*range);
-                }
-                self.schedule_due_times_of(&batch);
-                self.on_lease_table_changed();
+                self.learn_from(&batch);
                 at = batch.next;
                 give_way().await;
             }

@@ -151,7 +151,8 @@ async fn take_turn(shard: &Shard, id: PassId<Opening>, offsets: OffsetRange) -> 
         return turn;
     }
 
-    match shard.save_purge(&partition, turn.record_count).await {
+    partition.update_delayed_backpressure();
+    match shard.save_command(&partition, turn.record_count).await {
         Ok(saved) if !saved.partitions.is_empty() => turn,
         // The change reaches the next owner with the lease table.
         Ok(_) => stopped_turn(PassStop::Moved, turn.record_count),

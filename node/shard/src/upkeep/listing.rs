@@ -73,9 +73,7 @@ pub(super) async fn list_keys(partitions: &[Rc<Partition>], max: usize) -> Queue
     for partition in still_served(partitions) {
         let now = mono_ms();
         partition.expire_leases(now);
-        if partition.leases.borrow_mut().catch_up(now) {
-            partition.on_lease_table_changed();
-        }
+        partition.change_leases().table().catch_up(now);
 
         outcome.partitions.insert(partition.key().partition);
         outcome.records += partition

@@ -66,10 +66,9 @@ impl Partition {
         };
 
         // In a topic that only feeds its children, what they have copied counts as acked.
-        if let Some(end) = self.fed_end(topic, hwm)
-            && self.leases.borrow_mut().purge(end).is_some()
-        {
-            self.on_lease_table_changed();
+        if let Some(end) = self.fed_end(topic, hwm) {
+            // During a handover this does nothing, and a later round does it.
+            let _ = self.change_leases().table().purge(end);
         }
 
         // A moving partition's segments cannot be deleted here. The move's target deletes the acked

@@ -8,7 +8,7 @@ use crate::check::{Check, Violation, broken};
 use crate::disk::Record;
 use crate::mutation::Mutation;
 use narad_core::ids::{Nonce, Offset, WallMs};
-use narad_core::leases::{DeliveryPolicy, GrantedLease, KeyHash, Settle};
+use narad_core::leases::{DeliveryPolicy, GrantedLease, KeyHash, Purpose, ReserveRequest, Settle};
 
 /// A record with its offset and its new lease.
 pub(crate) type Delivered = (Offset, Record, GrantedLease);
@@ -67,7 +67,7 @@ impl Partition {
             let leases = &at.table.leases;
             let now = self.mono(side);
             let hwm = Offset(at.copy.hwm);
-            let has_work = leases.has_deliverable_record(now, hwm);
+            let has_work = crate::delivery::would_deliver(leases, now, hwm);
             assert!(
                 !has_work || !leases.has_nothing_to_deliver(now, hwm),
                 "a shard would not ask this table"
@@ -153,17 +153,15 @@ impl Partition {
         }
         let is_hasty =
             off == Some(Mutation::FreshBeforeHandover) && table.pending_handover.is_some();
-        let policy = table.leases.policy();
-        let leases = &mut table.leases;
-        if ignores_keys || is_hasty {
-            let mut unordered = policy;
-            unordered.ordered = false;
-            unordered.runs = false;
-            leases.set_policy(unordered);
-        }
         let fresh_end = Offset(if ignores_keys { 0 } else { copy.hwm });
-        let runs = leases.reserve_same_key_batches(clock.mono, fresh_end, max, true);
-        leases.set_policy(policy);
+        let request = ReserveRequest::new(clock.mono, fresh_end, max);
+        let runs = match ignores_keys || is_hasty {
+            true => table.leases.without_order(|leases| leases.reserve(request)),
+            false => table.leases.reserve(ReserveRequest {
+                purpose: Purpose::SameKeyBatches,
+                ..request
+            }),
+        };
         let offsets = runs.iter().flat_map(|run| run.from.0..run.to.0);
         offsets.map(Offset).collect()
     }

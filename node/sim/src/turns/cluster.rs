@@ -8,7 +8,7 @@ use crate::rng::Rng;
 use narad_core::ids::{MonoMs, Nonce, Offset, WallMs};
 use narad_core::lateness::Lateness;
 use narad_core::leases::{
-    Arrival, ClockSnapshot, DeliveryPolicy, KeyHash, KeySummary, LeaseTable, Settle,
+    Arrival, ClockSnapshot, DeliveryPolicy, KeyHash, KeySummary, LeaseTable, ReserveRequest, Settle,
 };
 use narad_core::turns::{Knowledge, Offer, OwnerLevel, Turn, TurnSearch};
 use std::collections::BTreeMap;
@@ -273,8 +273,10 @@ impl Cluster {
         let Partition { table, log } = &mut self.partitions[partition];
         let hwm = Offset(log.len() as u64);
 
-        let reserve = |table: &mut LeaseTable| table.reserve_for_delivery(now, hwm, max, true);
-        let reserved = table.with_turn_ceiling(ceiling, reserve);
+        let reserved = table.reserve(ReserveRequest {
+            turn_ceiling: ceiling,
+            ..ReserveRequest::new(now, hwm, max)
+        });
         let offsets = reserved.iter().flat_map(|run| run.from.0..run.to.0);
 
         let grant = |offset| {

@@ -36,7 +36,7 @@ impl World {
         };
         let copy = part.copies.get(&source.side.partition_copy_id().epoch);
         let hwm = copy.map(|copy| Offset(copy.hwm));
-        hwm.is_some_and(|hwm| source.table.leases.has_deliverable_record(self.now, hwm))
+        hwm.is_some_and(|hwm| crate::delivery::would_deliver(&source.table.leases, self.now, hwm))
             && self.held.len() < HELD_MAX
     }
 

@@ -6,7 +6,7 @@
 
 use crate::search::assert_holds;
 use narad_core::ids::{MonoMs, Nonce, Offset};
-use narad_core::leases::{DeliveryPolicy, GrantedLease, LeaseTable, Settle};
+use narad_core::leases::{DeliveryPolicy, GrantedLease, LeaseTable, ReserveRequest, Settle};
 use narad_sim::hash::Hash128;
 use narad_sim::search::explore_by;
 use std::collections::VecDeque;
@@ -55,7 +55,8 @@ impl World {
                 max_deliveries: policy.max_deliveries.filter(|_| !is_blind),
                 ..policy
             });
-            self.table.reserve_ahead(&mut runs, LATER, HWM, 2);
+            self.table
+                .reserve_ahead(&mut runs, ReserveRequest::new(LATER, HWM, 2));
             self.table.set_policy(policy);
         }
 

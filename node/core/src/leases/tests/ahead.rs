@@ -7,7 +7,7 @@ const NOW: MonoMs = MonoMs(10_000);
 
 fn reserve(t: &mut LeaseTable, slots: usize, ahead: usize) -> Vec<OffsetRange> {
     let mut runs = t.reserve_for_delivery(NOW, HWM, slots, true);
-    t.reserve_ahead(&mut runs, NOW, HWM, ahead);
+    t.reserve_ahead(&mut runs, ReserveRequest::new(NOW, HWM, ahead));
     runs
 }
 

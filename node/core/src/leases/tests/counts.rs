@@ -102,12 +102,15 @@ impl History {
         self.read();
         let clock = clock(self.now);
         let max = 1 + self.rng.below(4);
-        for offset in offsets(&self.table.reserve_same_key_batches(
-            clock.mono,
-            self.hwm(),
+        let hwm = self.hwm().0;
+        let reserved = reserve_for(
+            Purpose::SameKeyBatches,
+            &mut self.table,
+            clock.mono.0,
+            hwm,
             max,
-            true,
-        )) {
+        );
+        for offset in offsets(&reserved) {
             let at = offset.0 as usize;
             let due = self.due(offset);
             if due.is_some_and(|due| self.table.defer_if_not_due(offset, due, clock)) {

@@ -55,7 +55,7 @@ fn details_are_shared_cut_and_bounded_and_retries_leave_room_for_dead_letters() 
         last = fail(&mut t, nack(9), &format!("{number}{long}"));
     }
     assert_eq!(t.failure_detail(last), None);
-    assert!(t.details.memory_bytes() <= RETRY_DETAILS_MAX_BYTES);
+    assert!(t.jobs.notes.details.memory_bytes() <= RETRY_DETAILS_MAX_BYTES);
 
     let rejected = fail(&mut t, Settle::Reject, &format!("last{long}"));
     assert!(t.failure_detail(rejected).is_some());

@@ -123,7 +123,7 @@ fn only_the_last_failure_has_a_reason_and_it_moves_with_the_table() {
     t.expire(MonoMs(VISIBLE));
 
     let mut restored = copy(&mut t, table());
-    restored.set_policy(t.policy);
+    restored.set_policy(t.policy());
     for mut t in [t, restored] {
         assert_eq!(t.last_failure(Offset(0)), Some((2, Some("last"))));
         assert_eq!(

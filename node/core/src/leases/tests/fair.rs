@@ -118,11 +118,13 @@ fn a_ceiling_bounds_prefetching_and_records_without_a_key_too() {
     let now = MonoMs(1);
     let hwm = log.hwm();
 
-    let reserved = log.table.with_turn_ceiling(Some(1), |table| {
-        let mut reserved = table.reserve_for_delivery(now, hwm, 1, true);
-        table.reserve_ahead(&mut reserved, now, hwm, 9);
-        reserved
-    });
+    let request = ReserveRequest {
+        turn_ceiling: Some(1),
+        ..ReserveRequest::new(now, hwm, 1)
+    };
+    let mut reserved = log.table.reserve(request);
+    let ahead = ReserveRequest { max: 9, ..request };
+    log.table.reserve_ahead(&mut reserved, ahead);
 
     assert_eq!(offsets(&reserved), [0, 9, 1, 10].map(Offset));
 }
@@ -192,10 +194,13 @@ fn after_a_restart_a_lease_far_ahead_is_read_first_and_counts() {
     assert_eq!(log.take(9), [0, 500]);
 
     log.restart();
-    assert_eq!(
-        Vec::from_iter(log.table.unindexed_leases()),
-        [0, 500].map(Offset)
-    );
+    for lease in [0, 500] {
+        let unindexed = log.table.jobs_to_index(MonoMs(1), 1);
+        assert_eq!(unindexed, Some(run(lease, lease + 1)));
+        let record = log.records[lease as usize];
+        log.table.index_record(record, log.clock());
+    }
+    assert_eq!(log.table.jobs_to_index(MonoMs(1), 1), None);
     assert_eq!(log.take(9), NOTHING);
 }
 
@@ -244,7 +249,7 @@ fn a_redrive_ignores_the_bound() {
     let mut log = fair(Some(1), &[(A, 4)]);
     log.index();
 
-    let reserved = log.table.reserve_for_redrive(MonoMs(1), Offset(3), 9, true);
+    let reserved = reserve_for(Purpose::Redrive, &mut log.table, 1, 3, 9);
     assert_eq!(reserved, [run(0, 3)]);
 }
 
@@ -253,7 +258,7 @@ fn a_redrive_takes_the_records_in_the_order_of_the_log() {
     let mut log = fair(None, &[(A, 3), (B, 1), (A, 1)]);
     log.index();
 
-    let reserved = log.table.reserve_for_redrive(MonoMs(1), Offset(5), 3, true);
+    let reserved = reserve_for(Purpose::Redrive, &mut log.table, 1, 5, 3);
     assert_eq!(reserved, [run(0, 3)]);
 }
 
@@ -266,7 +271,7 @@ fn a_retry_beyond_a_redrives_end_hides_no_earlier_one() {
         log.index();
     }
 
-    let reserved = log.table.reserve_for_redrive(MonoMs(1), Offset(2), 9, true);
+    let reserved = reserve_for(Purpose::Redrive, &mut log.table, 1, 2, 9);
 
     assert!(reserved.contains(&run(0, 1)), "{reserved:?}");
 }
@@ -297,7 +302,7 @@ fn a_backlog_of_one_key_costs_ten_bytes_a_job_and_a_purge_frees_it() {
 /// The leases of each key, as the table has them.
 fn lease_counts(log: &KeyedLog) -> BTreeMap<KeyHash, u32> {
     let mut counts = BTreeMap::new();
-    for offset in log.table.held.keys() {
+    for offset in log.table.jobs.held().keys() {
         if let Some(of) = log.records[offset.0 as usize].key {
             *counts.entry(of).or_default() += 1;
         }

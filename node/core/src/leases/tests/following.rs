@@ -55,7 +55,7 @@ fn a_follower_that_stalls_costs_bounded_memory_and_misses_nothing() {
     t.track_changes_for(LeaseUpdateReceiver::Target);
     (0..300_000).for_each(|n| t.mark_done(run(2 * n + 1, 2 * n + 2)));
     assert!(
-        t.trackers[LeaseUpdateReceiver::Target as usize]
+        t.jobs.trackers[LeaseUpdateReceiver::Target as usize]
             .as_ref()
             .unwrap()
             .dirty

@@ -46,12 +46,12 @@ fn purge_step(log: &mut KeyedLog, of: u64, end: Offset, max_records: u64) -> Opt
     let has_key = |offset: &&Offset| log.records[offset.0 as usize].key == key(of);
     step.found.extend(step.unknown.iter().filter(has_key));
 
-    let gap_count = log.table.gap_count() as u64;
+    let gap_count = log.table.jobs.gap_count() as u64;
     let added_count = log.table.gaps_added_by(&step);
     log.table.purge_found(&step).unwrap();
 
     // In an ordered topic, the key's next record may be delayed, and then leaves a gap too.
-    let grown_count = (log.table.gap_count() as u64).saturating_sub(gap_count);
+    let grown_count = (log.table.jobs.gap_count() as u64).saturating_sub(gap_count);
     assert!(grown_count.abs_diff(added_count) <= u64::from(log.table.policy().ordered));
     Some(step.offsets.from)
 }
@@ -109,7 +109,8 @@ fn a_purge_frees_the_index_of_an_ordered_key_with_a_newer_job() {
 
     let cursor = purge_step(&mut log, A, Offset(5_000), 1_000).unwrap();
 
-    assert_eq!(log.table.keys.queued_count(), 4_000);
+    // The head has two entries, since it is deliverable too.
+    assert_eq!(log.table.index_size().entry_count - 2, 4_000);
     assert_eq!(cursor, Offset(4_000));
 }
 

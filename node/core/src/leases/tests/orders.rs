@@ -70,7 +70,7 @@ fn a_lease_names_its_holder_also_in_a_follower_and_nonces_still_differ() {
     t.start_full_sync(LeaseUpdateReceiver::Target);
     let taken = offsets(&t.reserve_for_delivery(MonoMs(0), Offset(3), 2, true));
     let nonces = taken.iter().map(|at| {
-        t.grant_to_holder(LeaseHolderHash(7), *at, MonoMs(0), VISIBLE)
+        t.grant_to_holder(LeaseHolderHash(7), *at, MonoMs(0), VISIBLE, false)
             .unwrap()
             .nonce
     });

@@ -13,6 +13,13 @@ fn clock(now: u64) -> ClockSnapshot {
     }
 }
 
+fn blocked_count(t: &LeaseTable) -> u64 {
+    let DeliveryOrder::Keyed(order) = &t.order else {
+        panic!("the topic is not ordered");
+    };
+    order.blocked_count()
+}
+
 fn ordered(runs: bool) -> LeaseTable {
     let mut t = table();
     t.set_policy(DeliveryPolicy {
@@ -141,7 +148,8 @@ impl Move {
             self.source.index_key(next, self.log[next.0 as usize].key);
         }
 
-        for offset in offsets(&self.source.reserve_same_key_batches(now, hwm, 2, true)) {
+        let reserved = reserve_for(Purpose::SameKeyBatches, &mut self.source, now.0, hwm.0, 2);
+        for offset in offsets(&reserved) {
             let due = self.log[offset.0 as usize].due;
             if due.is_some_and(|due| self.source.defer_if_not_due(offset, due, clock(self.now))) {
                 continue;
@@ -230,8 +238,8 @@ fn an_adopted_index_delivers_as_one_that_is_built_after_the_handover() {
         read_keys(&mut rebuilt, log, now);
 
         assert_eq!(
-            adopted.keys.blocked_record_count(),
-            rebuilt.keys.blocked_record_count(),
+            blocked_count(&adopted),
+            blocked_count(&rebuilt),
             "seed {seed}"
         );
         assert_eq!(
@@ -281,7 +289,7 @@ fn a_standby_indexes_only_the_front_of_a_backlog_of_deliverable_records() {
 
     while keys.index_on_standby(&mut t, clock(0), 64) {}
 
-    assert_eq!(t.keys.indexed_end(), Offset(4 * LEASES_MAX as u64));
+    assert_eq!(t.indexed_end(), Offset(4 * LEASES_MAX as u64));
 }
 
 /// How many jobs of each key a fair table delivers at once.
@@ -311,8 +319,10 @@ fn adopted_lines_hold_the_same_jobs_and_leases_as_those_built_after_the_handover
 
         let [adopted, rebuilt] = tables.each_mut().map(|t| {
             let keys = deliveries_by_key(t, log, moving.now);
-            let lines = t.lines.as_deref().unwrap();
-            (keys, lines.held_count(), lines.record_count())
+            let indexed = t.largest_keys(usize::MAX).into_iter();
+            let counts = indexed.map(|(key, _)| t.job_counts_of_key(key, MonoMs(0)).unwrap());
+            let held_count: u64 = counts.map(|counts| counts.in_flight).sum();
+            (keys, held_count, t.index_size().record_count)
         });
         assert_eq!(adopted, rebuilt, "seed {seed}");
     }

@@ -26,7 +26,7 @@ fn text(text: &str) -> Option<FailureReason> {
 fn describe_to_new_table(t: &mut LeaseTable) -> (LeaseTable, Vec<LeaseTableUpdate>) {
     let mut copy = table();
     let mut updates = Vec::new();
-    copy.set_policy(t.policy);
+    copy.set_policy(t.policy());
     t.start_full_sync(LeaseUpdateReceiver::Journal);
     while t.has_unsent_changes(LeaseUpdateReceiver::Journal) {
         let update = t.next_sync_update(LeaseUpdateReceiver::Journal, NOW);
@@ -47,7 +47,8 @@ fn a_million_retries_with_one_reason_take_no_more_memory_or_updates() {
         let kept = copy.failure_reason(Offset(RETRIES - 1));
         assert_eq!(kept, text(reason).filter(|_| !reason.is_empty()));
         assert!(updates.iter().all(|update| update.reasons.len() <= 1));
-        let allocated = t.waiting.memory_bytes() as u64 + t.retry_reasons.memory_bytes();
+        let allocated = t.jobs[Queue::Waiting].memory_bytes() as u64
+            + t.jobs.notes.retry_reasons.memory_bytes();
         (allocated, t.memory_bytes(), updates.len())
     });
     assert!(with.0 - without.0 < 1_024, "{with:?} {without:?}");
@@ -176,7 +177,7 @@ fn random_histories_give_each_job_its_last_reason_and_leave_no_text_behind() {
                 }
                 8 => t.set_policy(DeliveryPolicy {
                     max_deliveries: [None, Some(1), Some(3)][rng.below(3)],
-                    ..t.policy
+                    ..t.policy()
                 }),
                 9 => {
                     let _ = t.give_back_by_operator(Offset(at as u64), NOW);
@@ -187,7 +188,10 @@ fn random_histories_give_each_job_its_last_reason_and_leave_no_text_behind() {
                 }
                 10 => t.extend_leases_by_grace(NOW),
                 _ => {
-                    t.held.keys().for_each(|at| expected[at.0 as usize] = None);
+                    t.jobs
+                        .held()
+                        .keys()
+                        .for_each(|at| expected[at.0 as usize] = None);
                     let next_nonce = t.next_nonce;
                     t = describe_to_new_table(&mut t).0;
                     t.next_nonce = next_nonce;
@@ -196,7 +200,10 @@ fn random_histories_give_each_job_its_last_reason_and_leave_no_text_behind() {
 
             let found = (0..RECORDS).map(|at| t.failure_reason(Offset(at)));
             let mut shown = expected.clone();
-            t.held.keys().for_each(|at| shown[at.0 as usize] = None);
+            t.jobs
+                .held()
+                .keys()
+                .for_each(|at| shown[at.0 as usize] = None);
             assert_eq!(found.collect::<Vec<_>>(), shown, "seed {seed}");
         }
 
@@ -217,7 +224,7 @@ fn a_retry_that_a_lower_limit_exhausts_is_not_listed_as_delayed() {
     assert_eq!(state(&t), JobState::Delayed);
     t.set_policy(DeliveryPolicy {
         max_deliveries: Some(1),
-        ..t.policy
+        ..t.policy()
     });
     assert_eq!(
         (state(&t), t.failure_reason(Offset(0))),

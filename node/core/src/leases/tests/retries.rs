@@ -51,7 +51,10 @@ fn the_most_waiting_records_fit_64_bytes_each_and_further_ones_are_kept() {
         (backlog.delayed, backlog.acked_ahead, backlog.blocked),
         (most, most - 1, 10)
     );
-    assert!(t.is_at_waiting_limit() && t.waiting.memory_bytes() <= 48 * WAITING_RECORDS_MAX);
+    assert!(
+        t.is_at_waiting_limit()
+            && t.jobs[Queue::Waiting].memory_bytes() <= 48 * WAITING_RECORDS_MAX
+    );
 
     let (offset, grant) = deliver(&mut t, 1, hwm, 1)[0];
     t.settle(offset, grant.nonce, Settle::Ack, NOW).unwrap();
@@ -59,7 +62,7 @@ fn the_most_waiting_records_fit_64_bytes_each_and_further_ones_are_kept() {
 
     // Memory goes back as the jobs do, however they are scattered.
     (0..most / 20).for_each(|n| t.mark_done(run(40 * n, 40 * n + 38)));
-    assert!(t.waiting.memory_bytes() <= 56 * t.waiting.len());
+    assert!(t.jobs[Queue::Waiting].memory_bytes() <= 56 * t.jobs[Queue::Waiting].len());
 }
 
 #[test]
@@ -149,11 +152,11 @@ fn spent_records_hold_the_frontier_and_no_other_record() {
 fn a_changed_limit_applies_to_records_that_wait_already() {
     let mut t = table_with(4, Some(1));
     work(&mut t, 10, |_| nack(0));
-    t.set_policy(table_with(4, Some(2)).policy);
+    t.set_policy(table_with(4, Some(2)).policy());
     assert!(t.reserve_for_dead_letter(NOW, 10).is_empty());
     let got = deliver(&mut t, 0, 11, 10);
     assert_eq!((got.len(), got[0].1.deliveries), (4, 2));
-    t.set_policy(table_with(4, Some(1)).policy);
+    t.set_policy(table_with(4, Some(1)).policy());
     assert_eq!(t.reserve_for_dead_letter(NOW, 10), [run(4, 10)]);
 }
 

@@ -21,7 +21,7 @@ fn reserve(t: &mut LeaseTable, keys: &[u8], now: u64, max: usize) -> Vec<Offset>
     while let Some(at) = t.next_key_index_offset(hwm, keys.len()) {
         t.index_key(at, key(keys[at.0 as usize]));
     }
-    offsets(&t.reserve_same_key_batches(MonoMs(now), hwm, max, true))
+    offsets(&reserve_for(Purpose::SameKeyBatches, t, now, hwm.0, max))
 }
 
 fn receive(t: &mut LeaseTable, keys: &[u8], now: u64, max: usize) -> Vec<Lease> {

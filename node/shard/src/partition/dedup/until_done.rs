@@ -218,8 +218,10 @@ impl Partition {
         self.trim_leases_to_log_start();
         self.expire_leases(now);
 
+        // Publishing reads the ids, so the change ends after their borrow.
+        let change = self.change_leases();
         let mut table = self.dedup.table.borrow_mut();
-        let mut leases = self.leases.borrow_mut();
+        let mut leases = change.table();
         let table = table.as_mut().expect("the ids are known");
         let id = hash_id(rule.scope, key, id, WallMs(0));
         let cancelled_jobs = table.cancel_by_dedup_id(id, self.log.hwm(), &mut leases, now);

@@ -1,8 +1,9 @@
-//! Checks a fair topic's lines against their entries, and those against the lease table.
+//! Checks a fair topic's lines against their entries, and those against the jobs.
 
-use super::{KeyLines, Line, LineId, Stage};
+use super::{FairQueue, Line, LineId, Stage};
 use crate::ids::Offset;
-use crate::leases::{END, LeaseTable, OffsetRange};
+use crate::leases::order::{Jobs, Queue};
+use crate::leases::{END, OffsetRange};
 use alloc::collections::BTreeMap;
 
 /// A line's entries, by their stage.
@@ -14,17 +15,13 @@ struct StageCounts {
     held: usize,
 }
 
-impl KeyLines {
-    pub(in crate::leases) fn check_invariants(&self, table: &LeaseTable) {
+impl FairQueue {
+    pub(in crate::leases) fn check_invariants(&self, jobs: &Jobs) {
         let mut counts = BTreeMap::<LineId, StageCounts>::new();
-        let everything = OffsetRange {
-            from: Offset(0),
-            to: END,
-        };
 
-        for (offset, entry) in self.entries.within(everything) {
+        for (offset, entry) in self.entries.within(OffsetRange::below(END)) {
             let stage = Some(entry.stage);
-            assert_eq!(stage, stage_in(table, offset), "of offset {offset}");
+            assert_eq!(stage, stage_in(jobs, offset), "of offset {offset}");
 
             let count = counts.entry(entry.line).or_default();
             count.all += 1;
@@ -39,7 +36,7 @@ impl KeyLines {
         }
 
         self.check_totals();
-        self.check_no_job_is_stranded(table);
+        self.check_no_job_is_stranded(jobs);
     }
 
     fn check_line(&self, id: LineId, entries: &StageCounts) {
@@ -60,7 +57,10 @@ impl KeyLines {
         }
 
         if let Some(rank) = line.waiting_rank() {
-            assert!(self.turns.contains(&(rank, id)), "a key would get no turn");
+            assert!(
+                self.ready_keys.contains(&(rank, id)),
+                "a key is never served"
+            );
         }
     }
 
@@ -72,23 +72,23 @@ impl KeyLines {
         assert_eq!(self.range_count, self.sum(Line::range_count));
 
         let waiting_line_count = self.sum(|line| usize::from(line.waiting_count() > 0));
-        assert_eq!(self.turns.len(), waiting_line_count);
+        assert_eq!(self.ready_keys.len(), waiting_line_count);
 
         let sizes = self.lines.iter().map(|(id, line)| (*id, line.entry_count));
         self.sizes.check_invariants(sizes);
     }
 
-    /// Nothing reads the key of a record that the index has passed, or of a job in `behind`.
-    fn check_no_job_is_stranded(&self, table: &LeaseTable) {
-        let ranges = table.unseen.ranges_from(Offset(0));
-        let passed = ranges.take_while(|range| range.from < self.end);
-        let fresh_count: u64 = passed
-            .map(|range| range.to.min(self.end).0 - range.from.0)
-            .sum();
+    /// Nothing reads the key of a record that the index has passed, or of a parked job.
+    fn check_no_job_is_stranded(&self, jobs: &Jobs) {
+        let fresh_count = jobs.fresh_count_within(OffsetRange::below(self.end));
         let due_count = self.sum(|line| line.due.record_count);
 
         assert_eq!(self.fresh_count as u64, fresh_count, "a record has no line");
-        assert_eq!(due_count, table.behind.len(), "a due job has no line");
+        assert_eq!(
+            due_count,
+            jobs[Queue::Parked].len(),
+            "a due job has no line"
+        );
     }
 
     fn sum(&self, count: fn(&Line) -> usize) -> usize {
@@ -97,14 +97,14 @@ impl KeyLines {
 }
 
 /// The stage that a record's entry must have, or `None` if it must have no entry.
-fn stage_in(table: &LeaseTable, offset: Offset) -> Option<Stage> {
-    if table.unseen.contains(offset) {
+fn stage_in(jobs: &Jobs, offset: Offset) -> Option<Stage> {
+    if jobs.is_fresh(offset) {
         Some(Stage::Fresh)
-    } else if table.held.contains_key(&offset) {
+    } else if jobs.held().contains_key(&offset) {
         Some(Stage::Held)
-    } else if table.behind.get(offset).is_some() {
+    } else if jobs[Queue::Parked].get(offset).is_some() {
         Some(Stage::Due)
-    } else if table.waiting.get(offset).is_some() {
+    } else if jobs[Queue::Waiting].get(offset).is_some() {
         Some(Stage::Returned)
     } else {
         None

@@ -16,7 +16,7 @@ const STALE_RANGES_MAX: usize = 16;
 
 /// What an unfinished record is doing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(in crate::leases) enum Stage {
+pub(in crate::leases::order::fair) enum Stage {
     /// It waits in its line, and has no job in the table.
     Fresh,
     /// It waits in its line as a retry or a delayed job.
@@ -85,12 +85,12 @@ impl Entries {
 
 /// The records of one line that wait in one stage, in the order of their arrival.
 #[derive(Clone, Debug, Default, Hash)]
-pub(super) struct Queue {
+pub(super) struct OffsetQueue {
     ranges: VecDeque<OffsetRange>,
     pub(super) record_count: usize,
 }
 
-impl Queue {
+impl OffsetQueue {
     pub(super) fn range_count(&self) -> usize {
         self.ranges.len()
     }

@@ -1,34 +1,29 @@
-//! The index of a [fair](super::fair) topic: a line of due jobs for each key, and whose turn it is.
+//! A fair queue: a line of due jobs for each key, and the order in which the keys are served.
 //!
 //! Each indexed, due or leased job has an *entry* that names its line and its [`Stage`]. The lease
 //! table reports every change of a stage, so a line's counts are always exact. Its queues are not:
 //! a record that leaves from the middle, as by a cancel, stays there until it reaches the front.
 //!
 //! Invariants: a key without entries has no line; exactly the lines with a waiting job are in
-//! `turns`.
+//! `ready_keys`.
 
 mod invariants;
 mod records;
 
-use super::{KeyHash, KeyJobCounts, KeySizes, OffsetRange};
 use crate::budget::{MEMORY_PER_FAIR_KEY_BYTES, MEMORY_PER_FAIR_RANGE_BYTES};
 use crate::ids::Offset;
+use crate::leases::order::key_sizes::KeySizes;
+use crate::leases::{KeyHash, KeyJobCounts, OffsetRange};
 use alloc::collections::{BTreeMap, BTreeSet};
 pub(super) use records::Stage;
-use records::{CHUNK_RECORDS, Entries, Entry, LineId, Queue};
-
-/// A delivery that a line has got.
-#[derive(Clone, Copy, Debug)]
-struct Turn {
-    is_retry: bool,
-}
+use records::{CHUNK_RECORDS, Entries, Entry, LineId, OffsetQueue};
 
 /// A line's position among the others. The lowest goes next.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 struct Rank {
     leases: u32,
-    /// When the line last had a turn, or began to wait.
-    turn: u64,
+    /// When the line was last served or began to wait, by [`FairQueue::ticks`].
+    last_served: u64,
 }
 
 #[derive(Clone, Debug, Default, Hash)]
@@ -36,8 +31,8 @@ struct Line {
     key: Option<KeyHash>,
     rank: Rank,
     entry_count: usize,
-    fresh: Queue,
-    due: Queue,
+    fresh: OffsetQueue,
+    due: OffsetQueue,
     /// How many consecutive retries have overtaken a fresh record.
     due_in_row: u8,
 }
@@ -55,14 +50,6 @@ impl Line {
         self.fresh.range_count() + self.due.range_count()
     }
 
-    /// A record that an answer had no room for is due too, but no retry. It keeps its place.
-    fn count_overtaking(&mut self, turn: Turn) {
-        self.due_in_row = match turn.is_retry && self.fresh.record_count > 0 {
-            true => self.due_in_row.saturating_add(1),
-            false => 0,
-        };
-    }
-
     fn next_offset(&self, due_in_row_max: u8, end: Offset) -> Option<Offset> {
         // Due jobs are not in offset order, so one beyond `end` would hide those below it.
         let fresh = self.fresh.first().filter(|first| *first < end);
@@ -75,33 +62,33 @@ impl Line {
     }
 }
 
-/// The record whose turn it is.
+/// The record that is served next.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct NextInTurn {
+pub(super) struct NextRecord {
     pub(super) offset: Offset,
-    /// The leases of its key.
-    pub(super) level: u32,
+    pub(super) key_leases: u32,
 }
 
 /// The lines of one partition. Records without a key share one line, which has no bound.
 #[derive(Clone, Debug, Default, Hash)]
-pub(super) struct KeyLines {
+pub(super) struct FairQueue {
     /// Every fresh record below this offset has an entry.
     end: Offset,
     entries: Entries,
     ids: BTreeMap<Option<KeyHash>, LineId>,
     lines: BTreeMap<LineId, Line>,
-    turns: BTreeSet<(Rank, LineId)>,
+    ready_keys: BTreeSet<(Rank, LineId)>,
     sizes: KeySizes<LineId>,
     last_id: LineId,
-    last_turn: u64,
+    /// A logical clock, which advances whenever a line goes behind its equals.
+    ticks: u64,
     record_count: usize,
     fresh_count: usize,
     held_count: usize,
     range_count: usize,
 }
 
-impl KeyLines {
+impl FairQueue {
     pub(super) const fn end(&self) -> Offset {
         self.end
     }
@@ -134,7 +121,7 @@ impl KeyLines {
 
     /// The jobs that wait in the lines of keys with at least `bound` leases.
     pub(super) fn waiting_count_at(&self, bound: u32) -> u64 {
-        let ranked = self.turns.iter().rev();
+        let ranked = self.ready_keys.iter().rev();
         let full = ranked.take_while(|(rank, _)| rank.leases >= bound);
         let lines = full.map(|(_, id)| &self.lines[id]);
 
@@ -142,14 +129,14 @@ impl KeyLines {
         keyed.map(|line| line.waiting_count() as u64).sum()
     }
 
-    pub(super) fn waiting_key_count(&self) -> usize {
-        self.turns.len()
+    pub(super) fn ready_key_count(&self) -> usize {
+        self.ready_keys.len()
     }
 
-    /// The key of a record that has an entry.
-    pub(super) fn key_at(&self, offset: Offset) -> Option<Option<KeyHash>> {
+    /// Whether a record has this key, if it has an entry.
+    pub(super) fn has_key(&self, offset: Offset, key: KeyHash) -> Option<bool> {
         let entry = self.entries.get(offset)?;
-        Some(self.lines[&entry.line].key)
+        Some(self.lines[&entry.line].key == Some(key))
     }
 
     /// All keys with their numbers of jobs, roughly from the largest down.
@@ -198,15 +185,15 @@ impl KeyLines {
         self.end <= end && self.entries.first_from(end).is_none()
     }
 
-    /// The records of a range that are among the next `turns` of their key, or have a job.
+    /// The records of a range that are among the next `depth` of their key, or have a job.
     pub(super) fn soon_within(
         &self,
         range: OffsetRange,
-        turns: usize,
+        depth: usize,
     ) -> impl Iterator<Item = (Offset, Stage)> {
         let is_soon = move |(offset, entry): &(Offset, Entry)| match entry.stage {
-            Stage::Fresh => self.lines[&entry.line].fresh.is_among_first(*offset, turns),
-            Stage::Due | Stage::Returned => turns > 0,
+            Stage::Fresh => self.lines[&entry.line].fresh.is_among_first(*offset, depth),
+            Stage::Due | Stage::Returned => depth > 0,
             Stage::Held => true,
         };
         let soon = self.entries.within(range).filter(is_soon);
@@ -214,37 +201,37 @@ impl KeyLines {
     }
 
     /// The next record of the first line that is below the bound. A fresh one lies below `end`.
-    pub(super) fn next_in_turn(
+    pub(super) fn peek(
         &self,
         bound: Option<u32>,
         due_in_row_max: u8,
         end: Offset,
-    ) -> Option<NextInTurn> {
+    ) -> Option<NextRecord> {
         let next_of = |id: &LineId| {
             let line = &self.lines[id];
-            Some(NextInTurn {
+            Some(NextRecord {
                 offset: line.next_offset(due_in_row_max, end)?,
-                level: line.rank.leases,
+                key_leases: line.rank.leases,
             })
         };
         let has_room = |(rank, _): &&(Rank, LineId)| bound.is_none_or(|bound| rank.leases < bound);
 
-        let mut eligible = self.turns.iter().take_while(has_room);
+        let mut eligible = self.ready_keys.iter().take_while(has_room);
         let next = eligible.find_map(|(_, id)| next_of(id));
         next.or_else(|| next_of(self.ids.get(&None)?))
     }
 
     /// Holds a record that is about to be reserved, and sends its line behind its equals.
-    pub(super) fn take_turn(&mut self, offset: Offset, is_retry: bool) {
-        let entry = self.entries.get(offset).expect("the record is in a line");
-        let turn = Some(Turn { is_retry });
-        self.change(
-            offset,
-            entry.line,
-            Some(entry.stage),
-            Some(Stage::Held),
-            turn,
-        );
+    pub(super) fn serve(&mut self, offset: Offset, is_retry: bool) {
+        let Entry { line: id, stage } = self.entries.get(offset).expect("the record is in a line");
+
+        // A record that a response had no room for is due too, but no retry. It keeps its place.
+        let line = self.lines.get_mut(&id).expect("an entry has its line");
+        line.due_in_row = match is_retry && line.fresh.record_count > 0 {
+            true => line.due_in_row.saturating_add(1),
+            false => 0,
+        };
+        self.change(offset, id, Some(stage), Some(Stage::Held), true);
     }
 
     /// Adds a record that has no entry.
@@ -252,7 +239,7 @@ impl KeyLines {
         let known = self.ids.get(&key).copied();
         let id = known.unwrap_or_else(|| self.add_line(key));
 
-        self.change(offset, id, None, Some(stage), None);
+        self.change(offset, id, None, Some(stage), false);
     }
 
     fn add_line(&mut self, key: Option<KeyHash>) -> LineId {
@@ -275,14 +262,14 @@ impl KeyLines {
         if let Some(entry) = self.entries.get(offset)
             && entry.stage != stage
         {
-            self.change(offset, entry.line, Some(entry.stage), Some(stage), None);
+            self.change(offset, entry.line, Some(entry.stage), Some(stage), false);
         }
     }
 
     /// Removes a record's entry, if it has one.
     pub(super) fn forget(&mut self, offset: Offset) {
         if let Some(entry) = self.entries.get(offset) {
-            self.change(offset, entry.line, Some(entry.stage), None, None);
+            self.change(offset, entry.line, Some(entry.stage), None, false);
         }
     }
 
@@ -317,7 +304,7 @@ impl KeyLines {
         id: LineId,
         from: Option<Stage>,
         to: Option<Stage>,
-        turn: Option<Turn>,
+        is_served: bool,
     ) {
         let entry_in = |stage| Entry { line: id, stage };
         self.entries.set(offset, to.map(entry_in));
@@ -359,21 +346,18 @@ impl KeyLines {
         self.fresh_count += line.fresh.record_count;
         self.sizes.resize(id, entries_before, line.entry_count);
 
-        if let Some(turn) = turn {
-            line.count_overtaking(turn);
-        }
-        // A key that has had its turn goes behind its equals, as does a new or returning one.
-        if turn.is_some() || (rank_before.is_none() && line.waiting_count() > 0) {
-            self.last_turn += 1;
-            line.rank.turn = self.last_turn;
+        // A key that has been served goes behind its equals, as does a new or returning one.
+        if is_served || (rank_before.is_none() && line.waiting_count() > 0) {
+            self.ticks += 1;
+            line.rank.last_served = self.ticks;
         }
 
         let rank = line.waiting_rank();
         if rank != rank_before {
             if let Some(rank_before) = rank_before {
-                self.turns.remove(&(rank_before, id));
+                self.ready_keys.remove(&(rank_before, id));
             }
-            self.turns.extend(rank.map(|rank| (rank, id)));
+            self.ready_keys.extend(rank.map(|rank| (rank, id)));
         }
 
         if line.entry_count == 0 {

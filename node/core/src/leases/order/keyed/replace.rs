@@ -1,12 +1,12 @@
 //! Lets a record replace the waiting jobs of its key, in a topic with `replace_waiting`.
 //!
-//! Such a topic is ordered, so the [key index](super::keys) knows each key's unfinished records.
+//! Such a topic is ordered, so the [key index](super) knows each key's unfinished records.
 //! This file adds the rules by which a later record ends the earlier ones:
 //!
 //! 1. A record replaces the earlier jobs that are ready, delayed or waiting for a retry.
 //! 2. A leased job is left alone. It is replaced if its lease ends without an ack, unless it has
 //!    been rejected or has used up its deliveries, and so becomes a dead letter.
-//! 3. The new job inherits the place of a job that was never delivered. A key that changes often
+//! 3. The new job inherits the position of a job that was never delivered. A key that changes often
 //!    would otherwise go to the end of a backlog each time.
 //! 4. A delayed record spares the newest undelivered job that was due when the record was stored.
 //!    Otherwise a backlog could keep a key that is debounced from ever running.
@@ -26,15 +26,13 @@
 //!
 //! `node/sim/src/replacing.rs` checks both.
 
-use super::{Arrival, Job, KeyHash, KeyOrderIndex, KeySummary, LeaseTable, OffsetRange};
+use super::{Job, Jobs, KeyIndex, KeyedOrder, Limits, Order, Queue, View};
 use crate::budget::{MEMORY_PER_REPLACING_KEY_BYTES, MEMORY_PER_VERSION_BYTES};
 use crate::defaults::WAITING_RECORDS_MAX;
 use crate::ids::{MonoMs, Offset, WallMs};
+use crate::leases::{Arrival, KeyHash, KeySummary, OffsetRange};
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::vec::Vec;
-
-/// The contested keys that are settled in one step: a few milliseconds of work.
-const STEP_KEYS: usize = 1_024;
 
 /// An indexed record of a key. It may have been finished since.
 #[derive(Clone, Copy, Debug, Hash)]
@@ -68,7 +66,15 @@ pub(super) struct VersionIndex {
 }
 
 impl VersionIndex {
-    fn add(&mut self, key: KeyHash, summary: KeySummary) {
+    /// Notes a record that the key index has just taken. An index that is over all its limits keeps
+    /// only what the order needs: a later record then waits behind this one, and does not end it.
+    pub(super) fn add(&mut self, summary: KeySummary, limits: &Limits) {
+        let takes_new_keys = limits.has_ample_room() || !limits.allowance.is_overdrawn;
+        let is_taken = |key: &KeyHash| takes_new_keys || self.keys.contains_key(key);
+        let Some(key) = summary.key.filter(is_taken) else {
+            return;
+        };
+
         let offset = summary.offset;
         let due = summary.due.unwrap_or_default();
         let known = self.keys.entry(key).or_default();
@@ -130,15 +136,19 @@ impl VersionIndex {
         self.version_count += survivors.len();
     }
 
+    pub(super) fn is_contested(&self) -> bool {
+        !self.contested.is_empty()
+    }
+
     pub(super) fn memory_bytes(&self) -> u64 {
         self.keys.len() as u64 * MEMORY_PER_REPLACING_KEY_BYTES
             + self.version_count as u64 * MEMORY_PER_VERSION_BYTES
     }
 
-    pub(super) fn check_invariants(&self, order: &KeyOrderIndex) {
+    pub(super) fn check_invariants(&self, order: &KeyedOrder) {
         let mut version_count = 0;
         for (key, known) in &self.keys {
-            let is_unfinished = order.has_unfinished_record_of(*key);
+            let is_unfinished = order.queues.contains_key(key);
             assert!(is_unfinished, "a finished key has kept its versions");
 
             let versions = known.versions.iter();
@@ -152,164 +162,122 @@ impl VersionIndex {
 
 /// Where a job stands among those of other keys.
 #[derive(Clone, Copy)]
-enum Place {
+enum Position {
     /// Among the fresh records, which go out by offset.
     Offset(Offset),
     /// Among the due jobs, which go out by due time.
     Due(MonoMs),
 }
 
-impl LeaseTable {
-    /// The jobs that later records have replaced in this table.
-    pub const fn replaced_count(&self) -> u64 {
-        self.replaced_count
-    }
-
-    /// Notes a record that the key index has just taken. An index that is over all its limits keeps
-    /// only what the order needs: a later record then waits behind this one, and does not end it.
-    pub(super) fn add_version(&mut self, summary: KeySummary) {
-        let takes_new_keys = self.has_ample_room() || !self.allowance.is_overdrawn;
-
-        if let Some(key) = summary.key
-            && !self.is_done(summary.offset)
-            && (takes_new_keys || self.versions.keys.contains_key(&key))
-        {
-            self.versions.add(key, summary);
-        }
-    }
-
+impl KeyedOrder {
     /// Marks the key of a job that has come back to wait.
     pub(super) fn contest_key_of(&mut self, offset: Offset) {
-        if let Some((key, mut behind)) = self.keys.key_queue_behind(offset)
-            && behind.next().is_some()
+        if let Some(key) = self.heads.get(&offset)
+            && !self.queues[key].behind.is_empty()
         {
-            self.versions.contested.insert(key);
+            self.versions.contested.insert(*key);
         }
     }
 
     /// Whether the index may go on to the log's end. If not, the topic is merely ordered until
     /// enough jobs are done.
-    pub(super) fn has_room_for_versions(&self) -> bool {
-        // Dead letters may have no key. They are no versions, but the index holds them too.
-        self.policy.replaces
-            && !self.allowance.is_out_of_memory
-            && (self.has_ample_room() || self.has_unused_reservation())
-            && self.has_room_for_keys()
-            && self.versions.version_count < WAITING_RECORDS_MAX
-            && self.keys.deliverable_count() < WAITING_RECORDS_MAX
-    }
-
-    /// Whether some waiting job may still turn out to be replaced by a record below `hwm`.
-    pub(super) fn awaits_replacements(&self, hwm: Offset) -> bool {
-        self.policy.replaces
-            && self.is_authoritative()
-            && (!self.versions.contested.is_empty()
-                || (self.has_room_for_versions() && self.first_unindexed(hwm).is_some()))
-    }
-
-    /// Applies the rules to some contested keys, and returns whether there were any. It must not
-    /// be called on a standby table.
-    pub(super) fn settle_contested_keys(&mut self, now: MonoMs) -> bool {
-        if self.versions.contested.is_empty() || !self.is_authoritative() {
-            return false;
-        }
-
-        for _ in 0..STEP_KEYS {
-            let Some(key) = self.versions.contested.pop_first() else {
-                break;
-            };
-            self.replace_predecessors(key, now);
-        }
-        true
-    }
-
-    fn replace_predecessors(&mut self, key: KeyHash, now: MonoMs) {
-        let Some((mut earlier, successor)) = self.versions.take_predecessors(key) else {
-            return;
+    pub(super) fn has_room_for_versions(&self, table: View) -> bool {
+        let allowance = table.limits.allowance;
+        let has_unused_reservation = || {
+            let memory = self.memory(table);
+            !allowance.is_overdrawn && memory.index_bytes < memory.waiting_key_bytes
         };
-        earlier.retain(|version| !self.is_done(version.offset));
 
-        let survivors = self.survivors(&earlier, successor);
+        // Dead letters may have no key. They are no versions, but the index holds them too.
+        table.limits.policy.replaces
+            && !allowance.is_out_of_memory
+            && (table.limits.has_ample_room() || has_unused_reservation())
+            && self.has_room_for_keys(table)
+            && self.versions.version_count < WAITING_RECORDS_MAX
+            && self.deliverable.len() < WAITING_RECORDS_MAX
+    }
+
+    /// Applies the rules to a contested key, and returns the number of jobs that it has ended.
+    pub(super) fn settle_next_key(
+        &mut self,
+        jobs: &mut Jobs,
+        limits: &Limits,
+        now: MonoMs,
+    ) -> Option<u64> {
+        let key = self.versions.contested.pop_first()?;
+        let Some((mut earlier, successor)) = self.versions.take_predecessors(key) else {
+            return Some(0);
+        };
+        earlier.retain(|version| !jobs.is_done(version.offset));
+
+        let survivors = survivors(jobs, &earlier, successor);
         let survives = |offset| survivors.binary_search_by_key(&offset, |kept| kept.offset);
         let replaced = earlier.iter().map(|version| version.offset);
         let replaced: Vec<Offset> = replaced.filter(|at| survives(*at).is_err()).collect();
-        let place = replaced.first().and_then(|head| self.place_of(*head, now));
+        let replaced_count = replaced.len() as u64;
+        let position = replaced
+            .first()
+            .and_then(|it| self.position(jobs, *it, now));
 
         self.versions.put_back(key, &survivors);
-        self.replaced_count += replaced.len() as u64;
         // The head goes last, so that its key passes directly to the job that stays.
         for range in OffsetRange::from_sorted_offsets(replaced).into_iter().rev() {
-            self.mark_done(range);
+            self.finish(jobs, limits, range);
         }
-        let before_successor = OffsetRange {
-            from: Offset(0),
-            to: successor.offset,
-        };
-        self.keys
-            .forget_finished(key, before_successor, &self.unseen);
+        self.forget_finished(jobs, key, OffsetRange::below(successor.offset));
 
-        if let Some(place) = place {
+        if let Some(position) = position {
             let heir = survivors.first().map_or(successor.offset, |it| it.offset);
-            self.inherit(heir, place, now);
+            self.inherit(jobs, heir, position, now);
         }
+        Some(replaced_count)
     }
 
-    /// The unfinished records before a successor that it does not replace.
-    fn survivors(&self, earlier: &[Version], successor: Successor) -> Vec<Version> {
-        // An operator, or damage, can end the newest record before the older ones.
-        if self.is_done(successor.offset) {
-            return earlier.to_vec();
+    /// The position of a job that is ready, and was never delivered.
+    fn position(&self, jobs: &Jobs, offset: Offset, now: MonoMs) -> Option<Position> {
+        if self.deliverable.contains(&offset) {
+            let inherited = self.positions.get(&offset).copied();
+            return Some(Position::Offset(inherited.unwrap_or(offset)));
         }
 
-        let is_out_of_reach = |offset| {
-            let held = self.held.get(&offset);
-            held.is_some_and(|held| held.since.is_some()) || self.exhausted.get(offset).is_some()
-        };
-        let spared = successor.spares_due_by.and_then(|due_by| {
-            let is_ready = |it: &&Version| it.due <= due_by && !self.was_delivered(it.offset);
-            earlier.iter().rfind(is_ready).map(|version| version.offset)
-        });
-
-        let survives = |it: &Version| is_out_of_reach(it.offset) || Some(it.offset) == spared;
-        earlier.iter().copied().filter(survives).collect()
-    }
-
-    fn was_delivered(&self, offset: Offset) -> bool {
-        let held = self.held.get(&offset).map(|held| &held.job);
-        let waiting = || {
-            self.waiting_sets()
-                .into_iter()
-                .find_map(|set| set.get(offset))
-        };
-        held.or_else(waiting).is_some_and(Job::was_delivered)
-    }
-
-    /// The place of a job that is ready and has not had its turn.
-    fn place_of(&self, offset: Offset, now: MonoMs) -> Option<Place> {
-        if self.keys.is_deliverable(offset) {
-            return Some(Place::Offset(self.keys.place_of(offset)));
-        }
-
-        let job = self.scheduled.get(offset).or(self.waiting.get(offset))?;
-        (job.due <= now && !job.was_delivered()).then_some(Place::Due(job.due))
+        let job = jobs.find_in(&[Queue::Scheduled, Queue::Waiting], offset)?;
+        (job.due <= now && !job.was_delivered()).then_some(Position::Due(job.due))
     }
 
     /// Moves a key's new head forward, if it is ready. Its own due time is in the log, and is still
     /// checked before its lease.
-    fn inherit(&mut self, heir: Offset, place: Place, now: MonoMs) {
-        match (self.place_of(heir, now), place) {
-            (Some(Place::Offset(_)), Place::Offset(place)) => self.keys.move_forward(heir, place),
-            (Some(_), Place::Due(due)) => {
+    fn inherit(&mut self, jobs: &mut Jobs, heir: Offset, position: Position, now: MonoMs) {
+        match (self.position(jobs, heir, now), position) {
+            (Some(Position::Offset(_)), Position::Offset(position)) => {
+                self.positions.insert(heir, position);
+                self.by_position.insert(position, heir);
+            }
+            (Some(_), Position::Due(due)) => {
                 let range = OffsetRange::single_offset(heir);
-                self.unseen.remove(range);
-                self.keys.remove_from_deliverable(range);
-                self.remove_job(heir);
-
-                self.waiting.insert(Job::fresh(heir, due));
-                self.mark_changed(range);
+                self.remove_from_deliverable(range);
+                jobs.enqueue(Job::fresh(heir, due), Queue::Waiting);
+                jobs.mark_changed(range);
             }
             // A due job goes before all fresh records anyway.
-            (Some(Place::Due(_)), Place::Offset(_)) | (None, _) => {}
+            (Some(Position::Due(_)), Position::Offset(_)) | (None, _) => {}
         }
     }
+}
+
+/// The unfinished records before a successor that it does not replace.
+fn survivors(jobs: &Jobs, earlier: &[Version], successor: Successor) -> Vec<Version> {
+    // An operator, or damage, can end the newest record before the older ones.
+    if jobs.is_done(successor.offset) {
+        return earlier.to_vec();
+    }
+
+    let is_out_of_reach = |at| jobs.is_leased(at) || jobs[Queue::Exhausted].get(at).is_some();
+    let was_delivered = |at| jobs.get(at).is_some_and(|job| job.was_delivered());
+    let spared = successor.spares_due_by.and_then(|due_by| {
+        let is_ready = |it: &&Version| it.due <= due_by && !was_delivered(it.offset);
+        earlier.iter().rfind(is_ready).map(|version| version.offset)
+    });
+
+    let survives = |it: &Version| is_out_of_reach(it.offset) || Some(it.offset) == spared;
+    earlier.iter().copied().filter(survives).collect()
 }
