@@ -142,6 +142,12 @@ impl OffsetRange {
         self.to.0.saturating_sub(self.from.0)
     }
 
+    /// The part below `end`.
+    fn cut_at(mut self, end: Offset) -> Self {
+        self.to = self.to.min(end);
+        self
+    }
+
     fn offsets(self) -> impl Iterator<Item = Offset> {
         (self.from.0..self.to.0).map(Offset)
     }
@@ -282,15 +288,6 @@ impl LeaseTable {
     pub fn is_at_waiting_limit(&self) -> bool {
         self.limits.allowance.is_out_of_memory
             || (self.tracked_job_count() >= WAITING_RECORDS_MAX && self.view().room() > 0)
-    }
-
-    /// The next time at which a record becomes deliverable, because its delay ends or its lease
-    /// expires.
-    pub fn next_due_time(&self) -> Option<MonoMs> {
-        let queue = self.view().next_due_queue();
-        let retry = queue.filter(|_| !self.has_unindexed_job());
-        let retry = retry.and_then(WaitingJobs::first_due_time);
-        retry.into_iter().chain(self.next_expiry()).min()
     }
 
     /// When the owner next has to call [`Self::expire`]. No lease expires while the table is closed

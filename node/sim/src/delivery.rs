@@ -9,9 +9,9 @@ use crate::limits::UPDATE_ENTRIES_MAX;
 use crate::mutation::Mutation;
 use narad_core::ids::{MonoMs, Nonce, Offset, WallMs};
 use narad_core::leases::{
-    ClockSnapshot, DeliveryPolicy, JobStateChange, LeaseHandoverSource, LeaseSyncCursor,
-    LeaseSyncRequest, LeaseTable, LeaseTableUpdate, LeaseUpdateReceiver, OffsetRange, RateShare,
-    Settle,
+    Arrival, ClockSnapshot, DeliveryPolicy, JobStateChange, KeyHash, KeySummary,
+    LeaseHandoverSource, LeaseSyncCursor, LeaseSyncRequest, LeaseTable, LeaseTableUpdate,
+    LeaseUpdateReceiver, OffsetRange, RateShare, Settle,
 };
 
 /// Configuration of a simulated lease table.
@@ -133,6 +133,23 @@ impl Standby {
         }
         is_taken
     }
+}
+
+/// Tells an ordered table a record's key, and nothing else of the record.
+pub fn index_key(leases: &mut LeaseTable, offset: Offset, key: Option<KeyHash>) {
+    let summary = KeySummary {
+        offset,
+        key,
+        due: None,
+        arrival: Arrival::Late,
+    };
+    // Without a due time, an ordered table does not look at the clock.
+    let clock = ClockSnapshot {
+        mono: MonoMs(0),
+        wall: WallMs(0),
+        is_trusted: false,
+    };
+    leases.index_record(summary, clock);
 }
 
 /// Whether a consume would get a record. It would first end the overdue leases, which a check must

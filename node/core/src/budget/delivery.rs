@@ -3,58 +3,54 @@
 //! The rule: **whatever the indexes hold, a purge leaves or a move brings, every partition can
 //! deliver a due job, and small topics can store their ids and delays.** An index costs up to ten
 //! times as much as the jobs in it, and is built long after they were admitted. So each byte counts
-//! in one of these accounts, and no account's limit looks at the accounts below it:
+//! in one of four accounts, and neither indexes nor gaps can fill that of the jobs.
 //!
-//! | account   | holds                                   | grows until                            |
-//! | --------- | --------------------------------------- | -------------------------------------- |
-//! | jobs      | leases, retries, delays and dedup ids   | the limit for that kind                |
-//! | indexes   | the keys of fair and replacing topics   | a quarter, or two fifths for consumers |
-//! |           | the keys of other ordered topics        | it fills the share, with the jobs      |
-//! | gaps      | what tells fresh records from others    | a third, if a purge of a key adds them |
-//! | overdraft | keys of delayed jobs that found no room | those jobs are indexed                 |
-//! |           | jobs that arrived and found no room     | their partition has opened             |
+//! Each use has one limit, a percentage of the share. A limit works like every
+//! [share](MemoryShareUsage::may_reserve): one partition can reach seven tenths of it, and all
+//! together nine tenths.
+//!
+//! | use                           | is compared with           | limit | one | all |
+//! | ----------------------------- | -------------------------- | ----- | --- | --- |
+//! | first deliveries              | the jobs                   | 100   | 70  | 90  |
+//! | new dedup ids and delays      | the jobs                   | 75    | 52  | 67  |
+//! | reserving delayed jobs' keys  | the jobs                   | 67    | 47  | 60  |
+//! | an ordered topic's keys       | the jobs and the indexes   | 100   | 70  | 90  |
+//! | keys that a consumer needs    | fair and replacing indexes | 40    | 28  | 36  |
+//! | keys that are read ahead      | fair and replacing indexes | 25    | 17  | 22  |
+//! | records kept for later        | fair and replacing indexes | 18    | 12  | 16  |
+//! | gaps that a key's purge adds  | the gaps                   | 36    | 25  | 32  |
+//!
+//! Within an account, a use that can wait stops before one that cannot, and leaves it the rest. The
+//! accounts together may exceed the share, since no byte is ever taken back.
 //!
 //! An ordered topic cannot pass a waiting job without knowing its key. So such a job *reserves* the
 //! memory for its key among the jobs, and an index uses its reservation first. Delayed records are
-//! refused once the reservation cannot grow. They can be stored already, if an earlier release or a
-//! larger node has admitted them. Their keys are then indexed all the same, as an *overdraft*: the
-//! alternative is that a ready job waits for days behind them. A reservation also turns into an
-//! overdraft before it would make another topic refuse records.
+//! refused once the reservation cannot grow.
 //!
-//! A partition that opens, after a move or a start, brings jobs that cannot be refused. If they
-//! filled the account, all partitions would stop until those jobs are done, which can take days. So
-//! they count only until the account is [crowded](CROWDED_MEMORY_PERCENT), and the rest is an
-//! overdraft too, as are their keys. It returns to the account as room becomes free. Until then it
-//! counts against new ids and delays of its own partition, and against nothing else.
-//!
-//! When the indexes have no room left, each may still take [a few keys](FEW_KEYS) for a consumer.
+//! The fourth account, the *overdraft*, has no limit, since it holds what cannot be refused. Those
+//! are the keys of stored delayed jobs without a reservation, behind which a ready job could wait
+//! for days, and the jobs that a partition brings from a move or a start. If those filled their
+//! account, all partitions would stop. So they count only until it is *crowded*, at 62 %, and so do
+//! reservations. That is above the 60 % that reservations reach by themselves, and below the 67 %
+//! at which a small topic refuses records. An overdraft returns to the jobs as room becomes free.
+//! Until then it counts against new ids and delays of its own partition, and against nothing else.
 //!
 //! `leases/tests/shared_budget.rs` checks the rule.
 
 use super::{MEMORY_PER_GAP_BYTES, MemoryShareUsage};
 use crate::defaults::GAPS_MAX;
 
-/// New delayed records and dedup ids are refused at this percentage of the share. The rest is kept
-/// for deliveries.
+/// The limit for new delayed records and dedup ids. The rest is kept for deliveries.
 pub const DELAY_AND_DEDUP_MEMORY_PERCENT: u64 = 75;
-/// The limit for delayed records whose keys need a reservation. However many partitions reach it,
-/// they leave the other topics a part of [`DELAY_AND_DEDUP_MEMORY_PERCENT`].
 const RESERVATION_MEMORY_PERCENT: u64 = 67;
-/// When the jobs take more, reservations and arriving jobs become an overdraft. That is above what
-/// reservations can reach by themselves, and below what makes a small topic refuse records.
 const CROWDED_MEMORY_PERCENT: u64 = 62;
 const _: () = {
     assert!(RESERVATION_MEMORY_PERCENT * 9 / 10 < CROWDED_MEMORY_PERCENT);
     assert!(CROWDED_MEMORY_PERCENT < DELAY_AND_DEDUP_MEMORY_PERCENT * 9 / 10);
 };
-/// Fair and replacing topics read no keys ahead once their indexes take this percentage.
-const READ_AHEAD_MEMORY_PERCENT: u64 = 25;
-/// Beyond this percentage, each of them takes only [`FEW_KEYS`], even if a consumer needs more.
 const INDEX_MEMORY_PERCENT: u64 = 40;
-/// Records are kept for later turns only while the indexes are far from their limit.
+const READ_AHEAD_MEMORY_PERCENT: u64 = 25;
 const KEPT_RECORDS_MEMORY_PERCENT: u64 = 18;
-/// The limit for the gaps that purges of keys leave. As in any [share](MemoryShareUsage), one
-/// partition gets seven tenths of it, which is a quarter, and all get nine tenths, or a third.
 const GAPS_MEMORY_PERCENT: u64 = 36;
 /// An index below this size may use the last tenth of a limit, so that other topics' backlogs do
 /// not turn off a small topic's replacing or fairness. It holds 500 keys, or 25,000 jobs.
@@ -78,8 +74,8 @@ pub struct TableMemory {
     pub waiting_key_bytes: u64,
     /// The part of that which is for delayed jobs.
     pub delayed_key_bytes: u64,
-    /// The part of the index that may be an overdraft.
-    pub indispensable_bytes: u64,
+    /// The part of the index that is for delayed jobs, and so may be an overdraft.
+    pub delayed_index_bytes: u64,
     /// The partition is still loading what it had before a move or a start.
     pub is_arriving: bool,
 }
@@ -201,9 +197,10 @@ impl DeliveryBudget {
         let job_overdraft_bytes = self.job_overdraft_bytes(before, table);
         let arrived_key_bytes = arrived_key_bytes(before, table);
 
-        let indispensable_bytes = table.indispensable_bytes + arrived_key_bytes;
-        let indexed_bytes = indispensable_bytes.min(table.index_bytes);
-        let key_overdraft_bytes = indexed_bytes.saturating_sub(reserved_bytes);
+        // The index is paid from the reservation first. Of the rest, the keys that could not be
+        // refused are an overdraft, and only the others count in the account of the indexes.
+        let forced_bytes = (table.delayed_index_bytes + arrived_key_bytes).min(table.index_bytes);
+        let key_overdraft_bytes = forced_bytes.saturating_sub(reserved_bytes);
         let paid_bytes = reserved_bytes + key_overdraft_bytes;
         let index_bytes = table.index_bytes.saturating_sub(paid_bytes);
 
@@ -223,8 +220,8 @@ impl DeliveryBudget {
         }
     }
 
-    /// Once a partition has arrived, its overdraft only shrinks. So the jobs that it takes later
-    /// count like those of any other.
+    /// The jobs that do not fit before the account is crowded. Once a partition has arrived, this
+    /// only shrinks, so the jobs that it takes later count like those of any other.
     fn job_overdraft_bytes(&self, before: &DeliveryCharge, table: TableMemory) -> u64 {
         let others_bytes = self.others_job_bytes(before);
         let free_bytes = self.crowded_bytes().saturating_sub(others_bytes);
@@ -244,47 +241,40 @@ impl DeliveryBudget {
         self.limit_bytes / 100 * CROWDED_MEMORY_PERCENT
     }
 
-    /// The keys of delayed jobs compete with other delays. Those of retries were admitted by
-    /// nobody, so they take only from the part of the limit that is first come, first served.
+    /// The largest of three offers, up to what the keys of the waiting jobs need.
     fn reservation_bytes(&self, before: &DeliveryCharge, table: TableMemory) -> u64 {
         if table.waiting_key_bytes == 0 {
             return 0;
         }
 
-        let unreserved_bytes = self.others_job_bytes(before) + table.job_bytes;
-
+        // What the partition has stays reserved, unless that could make others refuse records.
         let is_crowded = self.used.job_bytes() > self.crowded_bytes();
         let kept_bytes = if is_crowded { 0 } else { before.reserved_bytes };
 
-        let delays = self.share(
-            RESERVATION_MEMORY_PERCENT,
-            unreserved_bytes,
-            table.job_bytes,
-        );
-        let delayed_bytes = match delays.may_reserve(table.delayed_key_bytes) {
-            true => table.delayed_key_bytes,
-            false => 0,
-        };
+        // The keys of its delayed jobs get all that they need within their limit, or nothing.
+        let used_bytes = self.others_job_bytes(before) + table.job_bytes;
+        let delays = self.share(RESERVATION_MEMORY_PERCENT, used_bytes, table.job_bytes);
+        let fits = delays.may_reserve(table.delayed_key_bytes);
+        let delayed_bytes = if fits { table.delayed_key_bytes } else { 0 };
 
+        // Nobody has admitted the keys of retries, so they get only what is first come, first
+        // served.
         let jobs = self.jobs(before, DELAY_AND_DEDUP_MEMORY_PERCENT);
-        let unclaimed_bytes = jobs.first_come_bytes().saturating_sub(unreserved_bytes);
+        let unclaimed_bytes = jobs.first_come_bytes().saturating_sub(used_bytes);
 
         let granted_bytes = kept_bytes.max(delayed_bytes).max(unclaimed_bytes);
         granted_bytes.min(table.waiting_key_bytes)
     }
 
-    /// Whether a partition's jobs and ids may grow within `percent` of the share. One that holds
-    /// none is always allowed a batch.
+    /// Whether a partition's ids and delays may grow within `percent` of the share.
     pub const fn has_room_for_jobs(&self, own: &DeliveryCharge, percent: u64) -> bool {
-        let mut jobs = self.jobs(own, percent);
-        jobs.used += own.job_overdraft_bytes;
-        jobs.held == 0 || jobs.may_reserve(0)
+        self.jobs_fit(own, percent, own.job_overdraft_bytes)
     }
 
-    /// Whether a partition may deliver records for the first time, each of which may become a
-    /// retry. One that holds no jobs is always allowed a batch.
-    const fn has_room_for_deliveries(&self, own: &DeliveryCharge) -> bool {
-        let jobs = self.jobs(own, 100);
+    /// A partition that holds no jobs is always allowed a batch.
+    const fn jobs_fit(&self, own: &DeliveryCharge, percent: u64, overdraft_bytes: u64) -> bool {
+        let mut jobs = self.jobs(own, percent);
+        jobs.used += overdraft_bytes;
         jobs.held == 0 || jobs.may_reserve(0)
     }
 
@@ -306,28 +296,27 @@ impl DeliveryBudget {
         }
     }
 
-    /// What a partition's lease table may add to itself.
+    /// What a partition's lease table may add to itself. No index grows once the jobs and the
+    /// indexes fill the share, but each may always take [a few keys](FEW_KEYS) for a consumer.
     pub const fn allowance(&self, own: &DeliveryCharge) -> TableAllowance {
         let counted_bytes = self.used.job_bytes() + self.used.index_bytes;
-        let may_grow = match own.table.reads_ahead {
-            true => {
-                counted_bytes < self.limit_bytes
-                    && self.fits_in_read_ahead(own, INDEX_MEMORY_PERCENT)
-            }
+        let reads_ahead = own.table.reads_ahead;
+        let may_grow = match reads_ahead {
+            true => counted_bytes < self.limit_bytes && self.ahead_fits(own, INDEX_MEMORY_PERCENT),
             false => self.index_fits(100, counted_bytes, own.usage.index_bytes),
         };
 
         let index_room = if !may_grow {
             IndexRoom::Exhausted
-        } else if own.table.reads_ahead && !self.fits_in_read_ahead(own, READ_AHEAD_MEMORY_PERCENT)
-        {
+        } else if reads_ahead && !self.ahead_fits(own, READ_AHEAD_MEMORY_PERCENT) {
             IndexRoom::Scarce
         } else {
             IndexRoom::Ample
         };
 
         TableAllowance {
-            is_out_of_memory: !self.has_room_for_deliveries(own),
+            // Each first delivery may become a retry. An overdraft stops none.
+            is_out_of_memory: !self.jobs_fit(own, 100, 0),
             index_room,
             is_overdrawn: own.reserved_bytes < own.table.waiting_key_bytes,
         }
@@ -369,7 +358,7 @@ impl DeliveryBudget {
     }
 
     /// Whether an index may grow while those of fair and replacing topics stay within `percent`.
-    const fn fits_in_read_ahead(&self, own: &DeliveryCharge, percent: u64) -> bool {
+    const fn ahead_fits(&self, own: &DeliveryCharge, percent: u64) -> bool {
         let used_bytes = self.used.read_ahead_bytes;
         self.index_fits(percent, used_bytes, own.usage.read_ahead_bytes)
     }

@@ -43,15 +43,12 @@ impl LeaseTable {
     /// A rate's starts would bunch, a key's next record would wait for another key's job, and a
     /// low `max_leases` or a key's bound is meant to count running jobs.
     fn room_ahead(&self) -> usize {
-        let max_leases = self.limits.policy.max_leases as usize;
-        let has_few_deliveries = self
-            .limits
-            .policy
-            .max_deliveries
-            .is_some_and(|max| max <= 2);
-        let is_paced =
-            self.bucket.is_some() || self.order.is_sequential() || max_leases < LEASES_MAX;
-        if has_few_deliveries || is_paced || self.limits.policy.key_max_leases.is_some() {
+        let policy = self.policy();
+        let max_leases = policy.max_leases as usize;
+        let has_few_deliveries = policy.max_deliveries.is_some_and(|max| max <= 2);
+        let is_paced = self.limits.has_rate || max_leases < LEASES_MAX;
+        let depends_on_keys = self.order.is_sequential() || policy.key_max_leases.is_some();
+        if has_few_deliveries || is_paced || depends_on_keys {
             return 0;
         }
 

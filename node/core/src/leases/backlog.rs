@@ -109,10 +109,8 @@ pub fn are_valid_acked_ranges(ranges: &[OffsetRange], end: Offset) -> bool {
 impl LeaseTable {
     /// The contiguous range of never-delivered records that starts at `from`. It may be empty.
     pub fn undelivered_range_from(&self, from: Offset) -> OffsetRange {
-        let fresh = self
-            .jobs
-            .fresh_range_from(from)
-            .filter(|it| it.from <= from);
+        let fresh = self.jobs.fresh_range_from(from);
+        let fresh = fresh.filter(|range| range.from <= from);
         fresh.unwrap_or(OffsetRange { from, to: from })
     }
 
@@ -132,13 +130,6 @@ impl LeaseTable {
         ranges.take(ACKED_AHEAD_MAX).collect()
     }
 
-    /// Marks the acked ranges of a manifest as done.
-    #[must_use]
-    pub fn with_acked_ranges(mut self, ranges: &[OffsetRange]) -> Self {
-        ranges.iter().for_each(|run| self.mark_done(*run));
-        self
-    }
-
     /// The number of done records above the frontier.
     pub fn done_count_above_frontier(&self) -> u64 {
         END.0 - self.ack_frontier().0 - self.jobs.unfinished_offset_count()
@@ -148,10 +139,7 @@ impl LeaseTable {
     pub fn unfinished_ranges(&self, within: OffsetRange) -> impl Iterator<Item = OffsetRange> {
         let runs = self.jobs.entries_from(within.from).map(Entry::range);
         let runs = runs.take_while(move |run| run.from < within.to);
-        runs.map(move |run| OffsetRange {
-            to: run.to.min(within.to),
-            ..run
-        })
+        runs.map(move |run| run.cut_at(within.to))
     }
 
     /// The number of records below `end` that are not done.
@@ -172,29 +160,17 @@ impl LeaseTable {
 
         let of_keys = self.order.index().map(|it| it.backlog(self.view(), now));
         let (behind_key, parked_since) = of_keys.unwrap_or_default();
-        let first_dues = [
-            retries.first_due_time(),
-            timed.first_due_time(),
-            parked_since,
-        ];
-        let first_dues = first_dues.into_iter().flatten();
+        let first_dues = [retries, timed].map(WaitingJobs::first_due_time);
+        let first_dues = first_dues.into_iter().flatten().chain(parked_since);
         let first_due = first_dues.filter(|due| *due != UNKNOWN_DUE_TIME).min();
 
-        let last_expiry = self
-            .jobs
-            .expiries()
-            .last()
-            .map_or(now, |(expiry, _)| *expiry);
-        let oldest_grant = self
-            .jobs
-            .held()
-            .values()
-            .filter_map(|held| held.since)
-            .min();
+        let expiries = self.jobs.expiries();
+        let last_expiry = expiries.last().map_or(now, |(expiry, _)| *expiry);
+        let grants = self.jobs.held().values().filter_map(|held| held.since);
 
         let mut backlog = Backlog {
             acked_ahead: self.done_count_above_frontier(),
-            in_flight: self.jobs.expiries().len() as u64,
+            in_flight: expiries.len() as u64,
             in_flight_for_ms: last_expiry.since(now),
             delayed,
             delayed_for_ms: last_due.since(now),
@@ -205,7 +181,7 @@ impl LeaseTable {
             spent: self.jobs[Queue::Exhausted].len() as u64,
             duplicates: 0,
             pinned_bytes: 0,
-            oldest_lease_ms: oldest_grant.map_or(0, |since| now.since(since)),
+            oldest_lease_ms: grants.min().map_or(0, |since| now.since(since)),
             oldest_ready_ms: first_due.map_or(0, |due| now.since(due)),
         };
 
@@ -261,25 +237,19 @@ impl LeaseTable {
 
     /// The first record below `hwm` that no consumer has had. It has been due since it was stored.
     pub fn first_undelivered(&self, hwm: Offset) -> Option<Offset> {
-        let first_due = self.jobs[Queue::Waiting].first_due_job();
-        let unread = first_due
-            .filter(|job| !job.was_delivered())
-            .map(|job| job.offset);
-        let firsts = unread.into_iter().chain(self.jobs.first_fresh());
-        firsts.min().filter(|first| *first < hwm)
+        let first_due = self.jobs[Queue::Waiting].first_due_by(MonoMs(u64::MAX));
+        let unread = first_due.filter(|job| !job.was_delivered());
+        let firsts = [unread.map(|job| job.offset), self.jobs.first_fresh()];
+        firsts.into_iter().flatten().min().filter(|it| *it < hwm)
     }
 
     /// The first range of records in `within` that are neither done nor leased, or a prefix of that
     /// range. If there is none, returns an empty range at the end of `within`.
     pub fn first_unleased_unfinished_range(&self, within: OffsetRange, now: MonoMs) -> OffsetRange {
         let is_leased = |entry: &Entry| matches!(entry, Entry::Job(job, Some(_)) if job.due > now);
-        let waiting = self
-            .jobs
-            .entries_from(within.from)
-            .filter(|it| !is_leased(it));
-        let mut runs = waiting
-            .map(Entry::range)
-            .take_while(|run| run.from < within.to);
+        let entries = self.jobs.entries_from(within.from);
+        let waiting = entries.filter(|it| !is_leased(it)).map(Entry::range);
+        let mut runs = waiting.take_while(|run| run.from < within.to);
         let end = within.to.max(within.from);
         let Some(OffsetRange { from, mut to }) = runs.next() else {
             return OffsetRange { from: end, to: end };

@@ -11,9 +11,8 @@ use alloc::vec::Vec;
 impl LeaseTable {
     /// When the owner next has to call [`Self::reserve_for_dead_letter`].
     pub fn next_dead_letter_time(&self) -> Option<MonoMs> {
-        self.jobs[Queue::Exhausted]
-            .first_due_time()
-            .filter(|_| self.limits.is_authoritative())
+        let due = self.jobs[Queue::Exhausted].first_due_time()?;
+        self.limits.is_authoritative().then_some(due)
     }
 
     /// Up to `max` due records that have used up their deliveries, in offset order. They stay in
@@ -40,16 +39,14 @@ impl LeaseTable {
     pub(super) fn mark_exhausted(&mut self, job: Job) {
         self.jobs.enqueue(job.without_lease(), Queue::Exhausted);
         self.tell_order(job.offset, Change::Deferred);
-        self.jobs
-            .mark_changed(OffsetRange::single_offset(job.offset));
+        self.jobs.mark_changed(job.offset);
     }
 
     /// Keeps an exhausted record's reason, and returns whether there was room. A table is restored
     /// before it has its policy, so the record may still be among the waiting ones.
     pub(super) fn store_exhausted_reason(&mut self, offset: Offset, reason: &str) -> bool {
-        let job = self
-            .jobs
-            .find_in(&[Queue::Exhausted, Queue::Waiting], offset);
+        let queues = [Queue::Exhausted, Queue::Waiting];
+        let job = self.jobs.find_in(&queues, offset);
         let reasons = &mut self.jobs.notes.exhausted_reasons;
         let is_kept = job.is_some() && reasons.len() < STORED_NACK_REASONS_MAX;
         if is_kept {

@@ -25,6 +25,7 @@
 //!
 //! `tests/following.rs` checks all three, and `tests/model.rs` loses updates at random.
 
+use super::job::Held;
 use super::jobs::Entry;
 use super::tracker::{ChangeTracker, SentUpdate};
 use super::{
@@ -204,17 +205,10 @@ impl LeaseTable {
         let end = end.min(Offset(END.0 - 1));
         self.mark_done_below(update.frontier.min(end));
 
-        for change in update
-            .changes
-            .iter()
-            .skip(step * STEP_CHANGES)
-            .take(STEP_CHANGES)
-        {
+        let changes = update.changes.iter().skip(step * STEP_CHANGES);
+        for change in changes.take(STEP_CHANGES) {
             match change {
-                &JobStateChange::Done(OffsetRange { from, to }) => self.mark_done(OffsetRange {
-                    from,
-                    to: to.min(end),
-                }),
+                JobStateChange::Done(range) => self.mark_done(range.cut_at(end)),
                 JobStateChange::Job(snapshot) if snapshot.offset < end => {
                     self.apply_snapshot(*snapshot, &update.reasons, now, age_ms)
                 }
@@ -268,7 +262,7 @@ impl LeaseTable {
         }
 
         // This table has its own receivers. A new owner must save what the handover brings.
-        self.jobs.mark_changed(OffsetRange::single_offset(offset));
+        self.jobs.mark_changed(offset);
     }
 
     /// Whether a record without a job gets this one. Drops an index that could not cope with that.
@@ -310,12 +304,9 @@ impl LeaseTable {
         while let Some(&(expires_at, offset)) = self.jobs.expiries().first()
             && expires_at < until
         {
-            let held = self.jobs.held()[&offset];
-            let job = Job {
-                due: until,
-                ..held.job
-            };
-            self.jobs.lease(job, held.since.unwrap_or(now));
+            let Held { job, since } = self.jobs.held()[&offset];
+            self.jobs
+                .lease(Job { due: until, ..job }, since.unwrap_or(now));
         }
     }
 

@@ -6,7 +6,7 @@
 //! Invariants: only a table that decides about all its records takes keys.
 
 use super::order::{DeliveryOrder, IndexSize, KeyIndex};
-use super::{Arrival, ClockSnapshot, Job, KeyHash, KeySummary, LeaseTable, OffsetRange, Queue};
+use super::{ClockSnapshot, Job, KeySummary, LeaseTable, OffsetRange, Queue};
 use crate::ids::{MonoMs, Offset};
 
 impl LeaseTable {
@@ -68,7 +68,9 @@ impl LeaseTable {
         if !self.limits.is_authoritative() {
             return;
         }
-        self.add_key(summary);
+        if let Some(index) = self.order.index_mut() {
+            index.add_key(&mut self.jobs, &self.limits, summary);
+        }
 
         // In a FIFO queue, the queue's delay counts in place of the record's due time.
         if let Some(due) = summary.due
@@ -79,24 +81,6 @@ impl LeaseTable {
 
         if let Some(index) = self.order.index_mut() {
             index.admit(&mut self.jobs, &self.limits, summary, clock.mono);
-        }
-    }
-
-    /// Notes only a record's key, which is all that an ordered topic needs to keep its order.
-    pub fn index_key(&mut self, offset: Offset, key: Option<KeyHash>) {
-        self.add_key(KeySummary {
-            offset,
-            key,
-            due: None,
-            arrival: Arrival::Late,
-        });
-    }
-
-    fn add_key(&mut self, summary: KeySummary) {
-        if self.limits.is_authoritative()
-            && let Some(index) = self.order.index_mut()
-        {
-            index.add_key(&mut self.jobs, &self.limits, summary);
         }
     }
 

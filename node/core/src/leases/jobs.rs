@@ -80,7 +80,7 @@ impl Jobs {
         let unfinished_before = self.unfinished_offset_count();
         self.remove(range);
         self.done_count += unfinished_before - self.unfinished_offset_count();
-        self.mark_changed(range);
+        self.mark_range_changed(range);
     }
 
     /// Makes all offsets from `end` on fresh, also those that were done.
@@ -121,7 +121,7 @@ impl Jobs {
             held.job = job;
             held.since = Some(now);
             self.expiry.insert((job.due, at));
-            self.mark_changed(OffsetRange::single_offset(at));
+            self.mark_changed(at);
         }
     }
 
@@ -197,8 +197,12 @@ impl Jobs {
         job.expect("the job waits").reason = reason;
     }
 
-    /// Notes that the new state of these records has to be saved, and sent to a move's target.
-    pub(super) fn mark_changed(&mut self, range: OffsetRange) {
+    /// Notes that the new state of a record has to be saved, and sent to a move's target.
+    pub(super) fn mark_changed(&mut self, offset: Offset) {
+        self.mark_range_changed(OffsetRange::single_offset(offset));
+    }
+
+    fn mark_range_changed(&mut self, range: OffsetRange) {
         for tracker in self.trackers.iter_mut().flatten() {
             tracker.mark_changed(range);
         }
@@ -284,7 +288,7 @@ impl Jobs {
     pub(super) fn fresh_count_within(&self, range: OffsetRange) -> u64 {
         let fresh = self.unseen.ranges_from(range.from);
         let within = fresh.take_while(|fresh| fresh.from < range.to);
-        within.map(|it| it.to.min(range.to).0 - it.from.0).sum()
+        within.map(|it| it.cut_at(range.to).records()).sum()
     }
 
     /// The fresh records below `end`, less those from there on that are not. The cost is constant.

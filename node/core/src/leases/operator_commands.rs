@@ -154,10 +154,8 @@ impl LeaseTable {
             };
 
             let all = all.map(move |offset| self.jobs.fresh_job(Offset(offset), now));
-            let delayed = self
-                .jobs
-                .fresh_due_times()
-                .iter_from_offset(Offset(only_delayed.start));
+            let due_times = self.jobs.fresh_due_times();
+            let delayed = due_times.iter_from_offset(Offset(only_delayed.start));
             let delayed = delayed.take_while(move |job| job.offset.0 < only_delayed.end);
             let fresh = all.chain(delayed.copied());
             let fresh = fresh.map(move |job| self.jobs.listed(&job, None, now));
@@ -191,10 +189,8 @@ impl LeaseTable {
             "another table may have the record"
         );
 
-        let listed = self
-            .jobs
-            .listed_at(offset, now)
-            .ok_or(GiveBackError::Done)?;
+        let listed = self.jobs.listed_at(offset, now);
+        let listed = listed.ok_or(GiveBackError::Done)?;
         let job = match (listed.state, self.jobs[Queue::Waiting].get(offset)) {
             (JobState::InFlight, _) => Job {
                 deliveries: listed.deliveries.saturating_sub(1),
@@ -212,7 +208,7 @@ impl LeaseTable {
             due: now,
             ..job.without_lease()
         });
-        self.jobs.mark_changed(OffsetRange::single_offset(offset));
+        self.jobs.mark_changed(offset);
         self.replace_jobs(now);
         Ok(())
     }

@@ -156,14 +156,11 @@ impl LeaseTable {
     /// Unlike [`Self::next_key_index_offset`], this ignores a pause and a low limit on leases. The
     /// summaries will be gone when those end.
     fn wants_key_summaries(&self) -> bool {
-        let index = self
-            .order
-            .index()
-            .filter(|_| self.limits.is_authoritative());
-        index.is_some_and(|index| index.wants_summaries(self.view()))
+        let index = self.order.index();
+        self.limits.is_authoritative() && index.is_some_and(|it| it.wants_summaries(self.view()))
     }
 
-    /// Whether [`Self::index_key`] would take this record's lease or delivery count away.
+    /// Whether indexing would take this record's lease or delivery count away.
     fn is_delivered_behind_head(&self, summary: &KeySummary) -> bool {
         let KeySummary { offset, key, .. } = *summary;
         let was_delivered = self.jobs.get(offset).is_some_and(|job| job.was_delivered());

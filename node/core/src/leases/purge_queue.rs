@@ -128,10 +128,7 @@ impl Pass {
     fn pending(&self) -> impl Iterator<Item = OffsetRange> {
         let ranges = self.uncovered.ranges_from(Offset(0));
         let below_end = ranges.take_while(|range| range.from < self.end);
-        below_end.map(|range| OffsetRange {
-            to: range.to.min(self.end),
-            ..range
-        })
+        below_end.map(|range| range.cut_at(self.end))
     }
 }
 
@@ -219,8 +216,7 @@ impl<Opening: Copy + Ord> KeyPurgeQueue<Opening> {
             return;
         };
 
-        let to = turn.covered.to.min(pass.end);
-        pass.uncovered.remove(OffsetRange { to, ..turn.covered });
+        pass.uncovered.remove(turn.covered.cut_at(pass.end));
         pass.unreported_count += turn.record_count;
         pass.state = match turn.stop {
             Some(stop) => PassState::Stopped(stop),

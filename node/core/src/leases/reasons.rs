@@ -167,10 +167,8 @@ impl LeaseTable {
 
     /// Why the last delivery of a record that is not leased has failed, if that is known.
     pub fn failure_reason(&self, offset: Offset) -> Option<FailureReason> {
-        let job = self
-            .jobs
-            .get(offset)
-            .filter(|_| !self.jobs.is_leased(offset))?;
+        let is_leased = self.jobs.is_leased(offset);
+        let job = self.jobs.get(offset).filter(|_| !is_leased)?;
         match job.reason {
             ReasonRef::NOT_KEPT => Some(FailureReason::NotKept),
             _ => Some(FailureReason::Text(self.reason_text(&job)?.into())),

@@ -56,13 +56,10 @@ impl LeaseTable {
 
     /// Whether the table knows anything about a record at or above this offset.
     fn has_state_from(&self, from: Offset) -> bool {
+        let mut delayed = self.jobs.fresh_due_times().iter_from_offset(from);
+
         self.jobs.fresh_range_from(from) != Some(OffsetRange { from, to: END })
             || self.indexed_end() > from
-            || self
-                .jobs
-                .fresh_due_times()
-                .iter_from_offset(from)
-                .next()
-                .is_some()
+            || delayed.next().is_some()
     }
 }

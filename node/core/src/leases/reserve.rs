@@ -135,15 +135,14 @@ impl LeaseTable {
         limits: &Limits,
         request: &ReserveRequest,
     ) -> Vec<OffsetRange> {
-        let mut left = (request.max - reserved.len()) as u64;
+        let ReserveRequest { now, hwm, max, .. } = *request;
+        let mut left = (max - reserved.len()) as u64;
         let mut ranges = OffsetRange::from_sorted_offsets(reserved);
 
         while left > 0
-            && let Some(range) = self
-                .order
-                .next_fresh(limits.on(&self.jobs), request.hwm, left)
+            && let Some(range) = self.order.next_fresh(limits.on(&self.jobs), hwm, left)
         {
-            self.jobs.reserve_fresh(range, request.now);
+            self.jobs.reserve_fresh(range, now);
             self.order.note(range, Change::Reserved { is_retry: false });
             self.retries_in_row = 0;
             left -= range.records();
@@ -208,11 +207,9 @@ impl LeaseTable {
     ) -> Option<GrantedLease> {
         // A same-key batch must have no gap, or the consumer would get a key's records out of
         // order. The previous record may have been deferred, unreadable or too large.
-        let follows_gap = self.order.follower(offset).is_some_and(|follower| {
-            !follower
-                .predecessor
-                .is_some_and(|it| self.jobs.is_leased(it))
-        });
+        let follower = self.order.follower(offset);
+        let is_leased = |offset| self.jobs.is_leased(offset);
+        let follows_gap = follower.is_some_and(|it| !it.predecessor.is_some_and(is_leased));
 
         // The table's final update may have been sent during the read. The next owner would not
         // know of this lease, and would give the record to a second consumer.

@@ -6,7 +6,7 @@
 //! Invariants: no delayed record is released while the wall clock is untrusted; when a trusted
 //! clock is adjusted, scheduled jobs shift with it.
 
-use super::{Change, Job, LeaseTable, OffsetRange, Queue};
+use super::{Change, Job, LeaseTable, Queue};
 use crate::defaults::{GAPS_MAX, WAITING_RECORDS_MAX};
 use crate::ids::{BootTime, MonoMs, Offset, WallMs};
 
@@ -118,8 +118,7 @@ impl LeaseTable {
         self.set_clock(clock);
         self.jobs.enqueue(job, Queue::Scheduled);
         self.tell_order(job.offset, Change::Deferred);
-        self.jobs
-            .mark_changed(OffsetRange::single_offset(job.offset));
+        self.jobs.mark_changed(job.offset);
     }
 
     /// The number of records below `end` that are known to wait for their own due time.

@@ -178,9 +178,8 @@ impl LeaseTable {
     /// Moves the job of a valid lease to its next state.
     fn apply_operation(&mut self, lease: Lease, operation: Settle, now: MonoMs) {
         let Lease { mut job, since } = lease;
-        let range = OffsetRange::single_offset(job.offset);
         if matches!(operation, Settle::Ack | Settle::AckInTime) {
-            return self.mark_done(range);
+            return self.mark_done(OffsetRange::single_offset(job.offset));
         }
 
         // Drop the previous failure's reason, or a dead letter could show the reason of the wrong
@@ -188,7 +187,7 @@ impl LeaseTable {
         if !matches!(operation, Settle::Undeliver | Settle::Extend { .. }) {
             self.jobs.notes.forget_failure(&mut job);
         }
-        self.jobs.mark_changed(range);
+        self.jobs.mark_changed(job.offset);
         job.due = now;
 
         match operation {
@@ -255,7 +254,7 @@ impl LeaseTable {
             let mut job = self.jobs.held()[&offset].job;
             self.jobs.notes.forget_failure(&mut job);
             self.retry_unsettled(job);
-            self.jobs.mark_changed(OffsetRange::single_offset(offset));
+            self.jobs.mark_changed(offset);
             expired += 1;
         }
 

@@ -45,6 +45,39 @@ const fn with_room(index_room: IndexRoom) -> TableAllowance {
     }
 }
 
+impl LeaseTable {
+    /// The next time at which a record becomes deliverable, because its delay ends or its lease
+    /// expires.
+    fn next_due_time(&self) -> Option<MonoMs> {
+        let queue = self.view().next_due_queue();
+        let retry = queue.filter(|_| !self.has_unindexed_job());
+        let retry = retry.and_then(WaitingJobs::first_due_time);
+        retry.into_iter().chain(self.next_expiry()).min()
+    }
+
+    /// Marks the acked ranges of a manifest as done.
+    #[must_use]
+    fn with_acked_ranges(mut self, ranges: &[OffsetRange]) -> Self {
+        ranges.iter().for_each(|run| self.mark_done(*run));
+        self
+    }
+
+    /// Indexes a record that has no due time, if the topic is ordered.
+    fn index_key(&mut self, offset: Offset, key: Option<KeyHash>) {
+        let summary = KeySummary {
+            offset,
+            key,
+            due: None,
+            arrival: Arrival::Late,
+        };
+        if self.limits.is_authoritative()
+            && let Some(index) = self.order.index_mut()
+        {
+            index.add_key(&mut self.jobs, &self.limits, summary);
+        }
+    }
+}
+
 fn table() -> LeaseTable {
     LeaseTable::new(Offset(0), Nonce(1_000))
 }

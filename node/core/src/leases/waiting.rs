@@ -61,16 +61,11 @@ impl WaitingJobs {
         self.by_due.first().map(|(due, _)| *due)
     }
 
-    /// The job that is due first. Of several, it is the one with the lowest offset.
-    pub(super) fn first_due_job(&self) -> Option<Job> {
-        let (due, key) = self.by_due.first()?;
+    /// The job that is due first, if that is by `now`. Of several, it has the lowest offset.
+    pub(super) fn first_due_by(&self, now: MonoMs) -> Option<Job> {
+        let (due, key) = self.by_due.first().filter(|(due, _)| *due <= now)?;
         let jobs = &self.chunks[key].jobs;
         jobs.iter().find(|job| job.due == *due).copied()
-    }
-
-    /// The same, if it is due by `now`.
-    pub(super) fn first_due_by(&self, now: MonoMs) -> Option<Job> {
-        (self.first_due_time()? <= now).then(|| self.first_due_job())?
     }
 
     pub(super) fn get(&self, offset: Offset) -> Option<&Job> {

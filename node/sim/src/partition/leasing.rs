@@ -136,7 +136,7 @@ impl Partition {
             let key = self.key(record);
             let leases = &mut self.at(side).table.leases;
             leases.set_policy(DeliveryPolicy { runs, ..policy });
-            leases.index_key(offset, Some(KeyHash([key, 0])));
+            crate::delivery::index_key(leases, offset, Some(KeyHash([key, 0])));
             leases.set_policy(policy);
         }
         true

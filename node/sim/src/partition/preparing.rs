@@ -72,7 +72,7 @@ impl Partition {
 
             prepared.keys.add(&keys, standby);
             for summary in keys.iter().filter(|_| skips_gap) {
-                standby.index_key(summary.offset, summary.key);
+                crate::delivery::index_key(standby, summary.offset, summary.key);
             }
         }
 
@@ -151,7 +151,7 @@ impl Partition {
         let clock = self.clock(Side::Owner);
         for (offset, record) in (0..).zip(self.owner.copy.shown_from(0)) {
             let summary = self.key_summary(offset, record);
-            leases.index_key(summary.offset, summary.key);
+            crate::delivery::index_key(leases, summary.offset, summary.key);
             if let Some(due) = summary.due {
                 leases.schedule_delayed_record(summary.offset, due, clock);
             }

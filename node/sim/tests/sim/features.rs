@@ -90,7 +90,7 @@ fn a_delayed_record_behind_a_backlog_does_not_make_the_owner_read_it_all() {
             ..DeliveryPolicy::default()
         });
 
-        table.index_key(Offset(0), Some(KeyHash([0, 0])));
+        narad_sim::delivery::index_key(&mut table, Offset(0), Some(KeyHash([0, 0])));
         assert_eq!(
             table.reserve_for_delivery(mono, hwm, 1, true),
             [OffsetRange::single_offset(Offset(0))]
@@ -109,7 +109,7 @@ fn a_delayed_record_behind_a_backlog_does_not_make_the_owner_read_it_all() {
             let next = table
                 .next_key_index_offset(hwm, 1)
                 .expect("the retry comes");
-            table.index_key(next, Some(KeyHash([0, 0])));
+            narad_sim::delivery::index_key(&mut table, next, Some(KeyHash([0, 0])));
             indexed += 1;
         }
         indexed

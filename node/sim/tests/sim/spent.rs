@@ -62,8 +62,9 @@ impl World {
 
     /// A restart that loses every count.
     fn restart(&mut self) {
-        self.table = LeaseTable::new(self.table.ack_frontier(), Nonce(0))
-            .with_acked_ranges(&self.table.acked_ranges());
+        let acked = self.table.acked_ranges();
+        self.table = LeaseTable::new(self.table.ack_frontier(), Nonce(0));
+        acked.iter().for_each(|range| self.table.mark_done(*range));
         self.counts.clear();
         self.lapsed = None;
     }

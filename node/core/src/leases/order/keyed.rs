@@ -129,8 +129,7 @@ impl Order for KeyedOrder {
     }
 
     fn finish(&mut self, jobs: &mut Jobs, limits: &Limits, range: OffsetRange) {
-        let to = range.to.min(self.end);
-        let indexed_count = jobs.fresh_count_within(OffsetRange { to, ..range });
+        let indexed_count = jobs.fresh_count_within(range.cut_at(self.end));
         let deliverable_count = self.deliverable.range(range.from..range.to).count();
         self.finished_count += indexed_count - deliverable_count as u64;
 
@@ -201,8 +200,8 @@ impl Order for KeyedOrder {
         let mut predecessor = Some(head);
         for &job in &batch {
             jobs.reserve(job);
-            self.followers
-                .insert(job.offset, Follower { key, predecessor });
+            let follower = Follower { key, predecessor };
+            self.followers.insert(job.offset, follower);
             predecessor = Some(job.offset);
         }
         batch.iter().map(|job| job.offset).collect()
@@ -308,6 +307,6 @@ impl KeyedOrder {
             return;
         };
         jobs.enqueue(job, Queue::Scheduled);
-        jobs.mark_changed(OffsetRange::single_offset(offset));
+        jobs.mark_changed(offset);
     }
 }

@@ -171,11 +171,8 @@ impl KeyIndex for FairOrder {
 impl FairOrder {
     /// Whether the lines may take another job, while `waiting_count` of its kind wait in them.
     fn has_room(&self, limits: &Limits, waiting_count: usize, few: usize) -> bool {
-        let is_idle = || {
-            self.queue
-                .peek(limits.policy.key_max_leases, 1, END)
-                .is_none()
-        };
+        let bound = limits.policy.key_max_leases;
+        let is_idle = || self.queue.peek(bound, 1, END).is_none();
         match limits.allowance.index_room {
             IndexRoom::Ample if self.queue.record_count() < WAITING_RECORDS_MAX => true,
             IndexRoom::Ample => waiting_count < few,

@@ -140,7 +140,7 @@ impl KeyIndex for KeyedOrder {
             reads_ahead: limits.policy.replaces,
             waiting_key_bytes: (delayed_count + failed_count) * key_bytes_per_job(limits),
             delayed_key_bytes: delayed_count * key_bytes_per_job(limits),
-            indispensable_bytes: self.order_bytes().min(delayed_order_bytes),
+            delayed_index_bytes: self.order_bytes().min(delayed_order_bytes),
             ..TableMemory::default()
         }
     }

@@ -215,9 +215,8 @@ impl KeyedOrder {
         let replaced = earlier.iter().map(|version| version.offset);
         let replaced: Vec<Offset> = replaced.filter(|at| survives(*at).is_err()).collect();
         let replaced_count = replaced.len() as u64;
-        let position = replaced
-            .first()
-            .and_then(|it| self.position(jobs, *it, now));
+        let head = replaced.first();
+        let position = head.and_then(|head| self.position(jobs, *head, now));
 
         self.versions.put_back(key, &survivors);
         // The head goes last, so that its key passes directly to the job that stays.
@@ -253,10 +252,9 @@ impl KeyedOrder {
                 self.by_position.insert(position, heir);
             }
             (Some(_), Position::Due(due)) => {
-                let range = OffsetRange::single_offset(heir);
-                self.remove_from_deliverable(range);
+                self.remove_from_deliverable(OffsetRange::single_offset(heir));
                 jobs.enqueue(Job::fresh(heir, due), Queue::Waiting);
-                jobs.mark_changed(range);
+                jobs.mark_changed(heir);
             }
             // A due job goes before all fresh records anyway.
             (Some(Position::Due(_)), Position::Offset(_)) | (None, _) => {}
