@@ -375,8 +375,8 @@ impl LeaseTable {
         }
     }
 
-    /// Runs `work` in the log's order, and hidden from the topic's own. That breaks the table, which
-    /// is how the simulator switches off the guards of an order.
+    /// Runs `work` in the log's order, and hides it from the topic's own. That breaks the table,
+    /// which is how the simulator switches off the guards of an order.
     #[doc(hidden)]
     pub fn without_order<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> T {
         let log = DeliveryOrder::new(&DeliveryPolicy::default());

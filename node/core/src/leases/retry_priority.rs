@@ -2,9 +2,9 @@
 //!
 //! A retry normally goes first, because it is older. But jobs can fail or postpone themselves
 //! indefinitely. With enough such jobs some retry is always due, and no new job would ever start.
-//! So after [`crate::defaults::RETRIES_IN_ROW_MAX`] retries in a row, the new job goes
-//! first. In a topic with a `max_rate`, each of those retries would cost the new job a wait for
-//! another token, so retries and new jobs alternate.
+//! So after [a few](crate::defaults::RETRIES_IN_ROW_MAX) retries in a row have overtaken a new job,
+//! the new job goes first. In a topic with a `max_rate`, each of those retries would cost the new
+//! job a wait for another token, so retries and new jobs alternate.
 //!
 //! A *new job* is a fresh record, or a scheduled record whose due time has come. It goes first
 //! only if the table's limits allow its delivery, so this choice never breaks a topic's order.
