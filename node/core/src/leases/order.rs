@@ -102,12 +102,10 @@ pub(super) trait Order {
     /// At most `max` consecutive fresh records that go out together, after those jobs.
     fn next_fresh(&self, table: View, hwm: Offset, max: u64) -> Option<OffsetRange>;
 
-    /// The new job that a retry would [overtake](super::retry_priority).
-    fn next_new_job(&self, table: View, request: &ReserveRequest) -> Option<Job> {
-        let scheduled = table.jobs[Queue::Scheduled].first_due_by(request.now);
-        let scheduled = scheduled.filter(|_| table.may_release_scheduled());
-        let fresh = || Some(self.next_fresh(table, request.hwm, 1)?.from);
-        scheduled.or_else(|| Some(Job::fresh(fresh()?, request.now)))
+    /// Whether it keeps retries from starving new jobs, so that the table
+    /// [need not](super::retry_priority).
+    fn limits_retries(&self) -> bool {
+        false
     }
 
     /// Puts the ranges of one response into the order in which the consumer gets them.

@@ -50,7 +50,7 @@ impl LeaseTable {
 
         let mut reserved = Vec::new();
         while reserved.len() < request.max
-            && let Some(job) = self.choose_job(&limits, &request)
+            && let Some(job) = self.choose_job(limits.on(&self.jobs), &request)
         {
             // In an SQS queue, a job whose last lease has expired waits like a retry. It becomes
             // exhausted only here, when it would be delivered once too often.

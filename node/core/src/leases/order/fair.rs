@@ -56,8 +56,8 @@ impl Order for FairOrder {
     }
 
     /// Retries overtake only the jobs of their own key, and each line counts that itself.
-    fn next_new_job(&self, _: View, _: &ReserveRequest) -> Option<Job> {
-        None
+    fn limits_retries(&self) -> bool {
+        true
     }
 
     fn arrange(&self, _: &mut Vec<OffsetRange>) {}
