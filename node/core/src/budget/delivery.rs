@@ -297,7 +297,7 @@ impl DeliveryBudget {
     }
 
     /// What a partition's lease table may add to itself. No index grows once the jobs and the
-    /// indexes fill the share, but each may always take [a few keys](FEW_KEYS) for a consumer.
+    /// indexes fill the share, but each may always take `FEW_KEYS` for a consumer.
     pub const fn allowance(&self, own: &DeliveryCharge) -> TableAllowance {
         let counted_bytes = self.used.job_bytes() + self.used.index_bytes;
         let reads_ahead = own.table.reads_ahead;
