@@ -8,6 +8,7 @@ use crate::names::truncated_and_redacted;
 use crate::user_input::number;
 use jiff::Timestamp;
 use jiff::civil::Date;
+use jiff::fmt::temporal::Pieces;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// The range of Unix timestamps that are read as seconds: the years 2001 to 5138. As ms they would
@@ -94,14 +95,26 @@ fn parse_at(text: &str, now: u64) -> Option<u64> {
 
 /// A time of RFC 3339, which has a `Z` or an offset; ms since 1970.
 fn date(text: &str) -> Option<u64> {
-    // An unescaped + in a query arrives as a blank.
-    let with_plus = || {
+    // `date` prints a blank before the offset, and an unescaped + in a query arrives as one.
+    let without_blank = || {
         let (time, offset) = text.rsplit_once(' ')?;
-        format!("{time}+{offset}").parse().ok()
+        let sign = if offset.starts_with(['+', '-']) {
+            ""
+        } else {
+            "+"
+        };
+        timestamp(&format!("{time}{sign}{offset}"))
     };
 
-    let time: Timestamp = text.parse().ok().or_else(with_plus)?;
+    let time = timestamp(text).or_else(without_blank)?;
     u64::try_from(time.as_millisecond()).ok()
+}
+
+fn timestamp(text: &str) -> Option<Timestamp> {
+    // The library takes offsets up to 25 hours, which can only be a slip.
+    let offset = Pieces::parse(text).ok()?.to_numeric_offset()?;
+    let is_possible = offset.seconds().abs() < 24 * 3_600;
+    text.parse().ok().filter(|_| is_possible)
 }
 
 #[cfg(test)]
@@ -142,6 +155,8 @@ mod tests {
             "2000-03-01T05:30+05:30",
             "2000-03-01T05:30:00 05:30",
             "2000-03-01 05:30:00 0530",
+            "2000-03-01 05:30:00 +0530",
+            "2000-02-29 16:00:00 -08:00",
             "2000-03-01 01:00:00+01",
             "2000-03-01t00:00:00z",
             "2000-03-01T01:00+01:00[Europe/Paris]",
@@ -167,6 +182,7 @@ mod tests {
             "2026-02-29T00:00:00Z",
             "2026-13-01T00:00:00Z",
             "2026-11-29T24:00:00Z",
+            "2026-11-29T14:30:00+25:00",
         ] {
             assert_eq!(parse(wrong), None, "{wrong}");
         }

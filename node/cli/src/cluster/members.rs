@@ -8,6 +8,7 @@ use narad_core::plural::count_with_noun;
 use narad_core::release::Release;
 use narad_text::units;
 use narad_wire::client::{MemberView, MembersView};
+use narad_wire::error::WireFault;
 use std::collections::BTreeMap;
 
 const NO_LEADER: &str =
@@ -181,10 +182,9 @@ fn notes_about(member: &MemberView) -> Vec<String> {
     }
 
     if Release::of_version(&member.version).is_too_old() {
-        let oldest = Release::OLDEST_PEER;
+        let step = WireFault::too_old(&member.id, &member.version, "cluster").hint;
         notes.push(format!(
-            "{id} has last run a release before {oldest}, which cannot be in this cluster; start \
-             it with a later one, or forget it"
+            "{id} has last registered with a release that is too old; {step}"
         ));
     }
     notes

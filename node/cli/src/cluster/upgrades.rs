@@ -150,7 +150,8 @@ fn first_release(view: &MembersView, newest: Release) -> Release {
 /// The line of `narad cluster members` that says how far nodes can go back.
 pub(super) fn describe_way_back(view: &MembersView) -> Option<String> {
     let oldest = Release::of_version(&view.oldest_release);
-    let newest = newest_release(view)?;
+    // If no new node has registered, the old ones know best how far they can go back.
+    let newest = newest_release(view).filter(|newest| !newest.is_too_old())?;
     if newest <= oldest {
         return Some(format!("finalised: nodes need release {oldest} or later"));
     }
