@@ -22,7 +22,7 @@ mod topics;
 mod warnings;
 
 pub use can_stop::{CanStopView, StopReasonView};
-pub use children::{Attach, AttachedView, ChildView};
+pub use children::{Attach, ChildView};
 pub use facts::{Fact, FactKind};
 pub use job_search::{FoundJobs, JobSearch};
 pub use keys::{KeyJobs, KeysView};
@@ -37,7 +37,7 @@ pub use queues::{
 pub use removal_impact::{Count, Relation, TouchView};
 pub use schedules::{Schedule, ScheduleView};
 pub use settings::Settings;
-pub use topics::{PartitionView, TopicView};
+pub use topics::{AttachedView, PartitionView, TopicView};
 
 pub use narad_core::leases::{Backlog, Block, JobState};
 pub use narad_core::retention::{Expiring, Retention};

@@ -1,6 +1,5 @@
 //! The API types for child topics, which receive a copy of every record of their parent.
 
-use super::TopicView;
 use serde::{Deserialize, Serialize};
 
 /// Options for attaching a child topic, which then receives a copy of its parent's records.
@@ -12,22 +11,6 @@ pub struct Attach {
     pub delay_ms: u64,
     /// Whether the child also gets the records that the parent already holds.
     pub from_start: bool,
-}
-
-/// The result of attaching a child topic to a parent.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct AttachedView {
-    /// The attached child topic.
-    #[serde(flatten)]
-    pub topic: TopicView,
-    /// The id of this link between the child topic and its parent.
-    pub epoch: u64,
-    /// The first offset that is copied from each partition of the parent; empty when copying from
-    /// the start.
-    pub begins: Vec<u64>,
-    /// Parent partitions whose owners did not respond. They are copied from a minute before the
-    /// attach, regardless of `begins`.
-    pub unanswered: Vec<u64>,
 }
 
 /// A child topic, and how far it lags behind its parent.

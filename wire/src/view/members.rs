@@ -1,11 +1,11 @@
 //! The cluster's members, with their figures and their health.
 
-use super::{Fact, LoadView, Unreached, schemas};
+use super::{Fact, LoadView, Unreached};
 use narad_core::defaults::DISK_FULL_BYTES;
 use narad_core::features::Feature;
 use narad_core::health::{self, Symptoms};
 use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 
 /// One member of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -105,8 +105,8 @@ impl MemberView {
 #[non_exhaustive]
 pub struct MembersView {
     /// The members, by id. In JSON each also has `holds_back`, the features that await its upgrade.
-    #[serde(serialize_with = "schemas::serialize_members")]
-    #[schemars(with = "Vec<schemas::Member>")]
+    #[serde(serialize_with = "serialize_members")]
+    #[schemars(with = "Vec<Member>")]
     pub members: Vec<MemberView>,
     /// The leader's id; empty while there is none.
     pub leader: String,
@@ -173,4 +173,27 @@ fn symptoms_of(member: &MemberView) -> Symptoms<'_> {
         has_failed_partitions: member.failed_partitions > 0,
         suspects: suspects.map(|peer| (&*peer.node, &*peer.reason)).collect(),
     }
+}
+
+// The JSON of a member adds derived values, and the names that Narad's Go implementation uses.
+#[derive(Serialize, JsonSchema)]
+struct Member<'a> {
+    #[serde(flatten)]
+    view: &'a MemberView,
+    /// Features that wait for this member's upgrade.
+    holds_back: Vec<&'static str>,
+    /// Whether the node refuses records because its disk is full.
+    disk_full: bool,
+    owned_partitions: u32,
+    outbound_moves: u32,
+}
+
+fn serialize_members<S: Serializer>(members: &[MemberView], to: S) -> Result<S::Ok, S::Error> {
+    to.collect_seq(members.iter().map(|view| Member {
+        view,
+        holds_back: view.features_awaiting_upgrade(),
+        disk_full: view.is_disk_full(),
+        owned_partitions: view.owned,
+        outbound_moves: view.outbound,
+    }))
 }

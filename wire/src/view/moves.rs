@@ -1,6 +1,5 @@
 //! Partition moves, with their progress and what holds their copies back.
 
-use super::schemas;
 pub use narad_core::moves::bottleneck::Bottleneck;
 use narad_core::moves::bottleneck::CopyTimes;
 use schemars::JsonSchema;
@@ -201,8 +200,8 @@ impl MoveView {
 pub struct MovesView {
     /// The running moves. In JSON each also has `percent` and `eta_ms`, which are `null` while
     /// unknown.
-    #[serde(serialize_with = "schemas::serialize_running_moves")]
-    #[schemars(with = "Vec<schemas::RunningMove>")]
+    #[serde(serialize_with = "serialize_running_moves")]
+    #[schemars(with = "Vec<RunningMove>")]
     pub moves: Vec<MoveView>,
     /// A bounded history of finished moves, latest last.
     pub finished: Vec<MoveView>,
@@ -213,4 +212,25 @@ impl MovesView {
     pub const fn new(moves: Vec<MoveView>, finished: Vec<MoveView>) -> Self {
         Self { moves, finished }
     }
+}
+
+// The JSON of a move adds derived values, and the names that Narad's Go implementation uses.
+#[derive(Serialize, JsonSchema)]
+struct RunningMove<'a> {
+    #[serde(flatten)]
+    view: &'a MoveView,
+    percent: Option<u8>,
+    eta_ms: Option<u64>,
+    from: &'a str,
+    to: &'a str,
+}
+
+fn serialize_running_moves<S: Serializer>(moves: &[MoveView], to: S) -> Result<S::Ok, S::Error> {
+    to.collect_seq(moves.iter().map(|view| RunningMove {
+        view,
+        percent: view.percent(),
+        eta_ms: view.eta_ms(),
+        from: &view.source,
+        to: &view.target,
+    }))
 }

@@ -152,6 +152,22 @@ impl TopicView {
     }
 }
 
+/// The result of attaching a child topic to a parent.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct AttachedView {
+    /// The attached child topic.
+    #[serde(flatten)]
+    pub topic: TopicView,
+    /// The id of this link between the child topic and its parent.
+    pub epoch: u64,
+    /// The first offset that is copied from each partition of the parent; empty when copying from
+    /// the start.
+    pub begins: Vec<u64>,
+    /// Parent partitions whose owners did not respond. They are copied from a minute before the
+    /// attach, regardless of `begins`.
+    pub unanswered: Vec<u64>,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -158,11 +158,11 @@ mod tests {
         // Each half has settings, or other fields of the topic.
         let warnings = |halves: &[&serde_json::Value]| {
             let mut topic = json!(TopicView::default());
-            topic["all_settings"] = json!({});
+            topic["settings"] = json!({});
             for (name, value) in halves.iter().flat_map(|half| half.as_object().unwrap()) {
                 match topic.get_mut(name) {
                     Some(field) => *field = value.clone(),
-                    None => topic["all_settings"][name] = value.clone(),
+                    None => topic["settings"][name] = value.clone(),
                 }
             }
             let topic: TopicView = serde_json::from_value(topic).unwrap();

@@ -239,8 +239,8 @@ fn refusals_are_typed_and_leave_the_stream_usable() {
 fn bytes_beyond_the_durable_length_do_not_leave_the_node() {
     let source = Source::start("undurable", |_| {});
     let content = bytes(16_384, 3);
-    let file = source.offer(0, &content);
-    source.publish(0, &file, 8192);
+    let file = source.offer(0, &content[..8192]);
+    segment_file(&file, &content);
 
     run(async {
         let mut stream = BulkStream::connect(&source.addr).await.unwrap();

@@ -104,7 +104,7 @@ impl EncodeMetric for CallDurations {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> std::fmt::Result {
         let counts = (0..).map(|at| self.each(|own| &own.counts[at]).sum());
         let buckets: Vec<(f64, u64)> = super::duration_bounds()
-            .chain([f64::MAX])
+            .chain([f64::INFINITY])
             .zip(counts)
             .collect();
         let sum_us: f64 = self.each(|own| &own.sum_us).map(|us| us as f64).sum();

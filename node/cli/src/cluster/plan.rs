@@ -81,7 +81,7 @@ mod tests {
     fn a_plan_shows_steps_and_notes() {
         assert_eq!(format_move_plan(&PlanView::default()), "nothing to move");
 
-        let view = build_view!(PlanView {
+        let mut view = build_view!(PlanView {
             steps: vec![PlanStepView {
                 topic: "orders".into(),
                 partition: 3,
@@ -97,9 +97,9 @@ mod tests {
             }],
             total_steps: 5_000,
             total_bytes: 7 << 30,
-            notes: vec!["n3 is dead: 2 partitions wait for it".into()],
-            blocked: Vec::new(),
         });
+        let note = "n3 is dead: 2 partitions wait for it";
+        view.add(Fact::new(FactKind::Other, note.into()));
 
         let text = format_move_plan(&view);
         let row = |part: &str| {

@@ -1,10 +1,11 @@
 //! Owns the state of every unfinished record, so that nothing else can drop one.
 //!
-//! A record is done when it is in none of the six collections, so acked records take no memory. The
-//! price is that code which takes a job out of one collection must put it into another, or it has
-//! acked the record by accident. So the collections are private, and each change of state is one
-//! call that does both. **A record ends only in [`Jobs::finish`].** The table's `mark_done` leads
-//! there, for an ack as for any other cause, and so does a record that replaces earlier ones.
+//! There are six collections: `unseen`, `held` and the four queues. A record is done when it is in
+//! none of them, so acked records take no memory. The price is that code which takes a job out of
+//! one collection must put it into another, or it has acked the record by accident. So the
+//! collections are private, and each change of state is one call that does both. **A record ends
+//! only in [`Jobs::finish`].** The table's `mark_done` leads there, for an ack as for any other
+//! cause, and so does a record that replaces earlier ones.
 //!
 //! ```text
 //!          ┌────────┐   its producer set a later due time   ┌───────────┐

@@ -3,6 +3,7 @@
 //! Each order has its own data and file, and answers the questions of [`Order`]. One that has to
 //! know the records' keys also answers those of [`KeyIndex`]. A further order needs such a file, a
 //! variant of [`DeliveryOrder`], and the setting that chooses it. The table never asks which it is.
+//! The owner reads keys for an order only if [`DeliveryPolicy::needs_keys`] says so.
 //!
 //! Invariants: an order hears of each change of a job that it has not made itself; its data is
 //! neither saved nor moved, so losing it loses no job.

@@ -8,8 +8,8 @@
 //! of it waits for the next. That only delays, and a token that is due stays so.
 //!
 //! Invariants: in any time, the leases that were not given back unread are at most the share's
-//! worth plus the burst (J13); a table that awaits its handover has no tokens, since the previous
-//! owner still spends its own.
+//! worth plus the burst; a table that awaits its handover has no tokens, since the previous owner
+//! still spends its own.
 
 use super::{ClockSnapshot, LeaseTable};
 use crate::defaults::{LEASES_MAX, RATE_BURST_MS};

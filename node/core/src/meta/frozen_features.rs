@@ -7,7 +7,7 @@
 //!
 //! Invariant: the rules that read these features never change, and none is added.
 
-use super::{Command, Member, MetaState, Refusal};
+use super::{Command, Member, MetaState, Redrive, Refusal, SqsQueueMetadata};
 use crate::release::Release;
 use alloc::format;
 use alloc::vec::Vec;
@@ -59,6 +59,16 @@ impl FrozenFeature {
             Command::ForgetIds { .. } => Some(Self::JobControl),
             Command::WithQueue { queue, .. } => Some(queue.required_cluster_feature()),
             _ => None,
+        }
+    }
+}
+
+impl SqsQueueMetadata {
+    /// The feature that a release must support to read this queue.
+    pub(super) fn required_cluster_feature(&self) -> FrozenFeature {
+        match !self.only_redrives && self.redrives.iter().all(Redrive::is_sqs_move_task) {
+            true => FrozenFeature::Sqs,
+            false => FrozenFeature::Redrives,
         }
     }
 }

@@ -5,7 +5,6 @@
 
 use super::settings::DedupScope;
 use crate::ids::{Offset, RaftIndex, TopicName, WallMs};
-use crate::meta::frozen_features::FrozenFeature;
 use crate::redrive::RedriveProgressReport;
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -108,14 +107,6 @@ impl SqsQueueMetadata {
             RedriveStatus::Running | RedriveStatus::Cancelling
         )
         .then_some(latest)
-    }
-
-    /// The feature that a release must support to read this queue.
-    pub(super) fn required_cluster_feature(&self) -> FrozenFeature {
-        match !self.only_redrives && self.redrives.iter().all(Redrive::is_sqs_move_task) {
-            true => FrozenFeature::Sqs,
-            false => FrozenFeature::Redrives,
-        }
     }
 
     pub(super) fn attribute_and_tag_bytes(&self) -> usize {

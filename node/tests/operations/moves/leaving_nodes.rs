@@ -59,6 +59,18 @@ struct Mirror {
 impl narad_schema::peer_capnp::peer::Server for Shared {}
 
 impl node::Server for Shared {
+    async fn info(
+        self: CapRc<Self>,
+        _: node::InfoParams,
+        mut answer: node::InfoResults,
+    ) -> Result<(), capnp::Error> {
+        let mut info = answer.get().init_info();
+        info.set_id("mirror");
+        info.set_version(env!("CARGO_PKG_VERSION"));
+        info.set_incarnation(1);
+        Ok(())
+    }
+
     /// A node passes records only to one that accepts it as a peer.
     async fn peer(
         self: CapRc<Self>,

@@ -58,9 +58,10 @@ fn span_in_seconds(span: Span) -> Result<String, String> {
     let duration = duration.map_err(
         |_| "months and years have no fixed length; write days, as in P30D, or minutes, as in PT5M",
     )?;
-    Ok(format!(
-        "{}s{}ns",
-        duration.as_secs(),
-        duration.subsec_nanos()
-    ))
+
+    let seconds = duration.as_secs();
+    Ok(match duration.subsec_nanos() {
+        0 => format!("{seconds}s"),
+        nanoseconds => format!("{seconds}s{nanoseconds}ns"),
+    })
 }

@@ -57,11 +57,39 @@ fn only_a_planned_move_that_another_target_could_help_gets_one_and_a_large_copy_
     use StuckReason::{Leader, TargetDisk, Transfer};
 
     for (is_manual, reason, staged_gib, seconds, is_retargeted, outlook) in [
-        (false, Transfer, 0, 29, false, "gets another target"),
-        (false, Transfer, 0, 30, true, "gets another target"),
-        (false, TargetDisk, 0, 30, true, "gets another target"),
-        (false, Transfer, 10, 120, false, "gets another target"),
-        (false, Transfer, 10, 140, true, "gets another target"),
+        (
+            false,
+            Transfer,
+            0,
+            29,
+            false,
+            "another target if this lasts",
+        ),
+        (false, Transfer, 0, 30, true, "another target if this lasts"),
+        (
+            false,
+            TargetDisk,
+            0,
+            30,
+            true,
+            "another target if this lasts",
+        ),
+        (
+            false,
+            Transfer,
+            10,
+            120,
+            false,
+            "another target if this lasts",
+        ),
+        (
+            false,
+            Transfer,
+            10,
+            140,
+            true,
+            "another target if this lasts",
+        ),
         (false, Leader, 0, 3_600, false, "it keeps trying"),
         (true, Transfer, 0, 3_600, false, "cancel-move t0/0 ends it"),
     ] {

@@ -49,7 +49,7 @@ fn forecasts(until_s: u64, at: impl Fn(u64) -> (Draining, u64)) -> Vec<Option<u6
     let forecast = |second| {
         let now = start + Duration::from_secs(second);
         let (drain, limit) = at(second);
-        let left = pace.observe(&drain.member, &drain.plan.clone(), &drain.moves, limit, now);
+        let left = pace.observe(&drain.member, &drain.plan, &drain.moves, limit, now);
         left.eta_ms.map(|ms| ms / 1_000)
     };
     (0..=until_s).step_by(2).map(forecast).collect()
@@ -62,7 +62,7 @@ fn large(mib: u64) -> Draining {
 
 #[test]
 fn the_bytes_are_those_of_all_partitions_of_this_node_alone() {
-    let left = |drain: &Draining| bytes_left(&drain.member, &drain.plan.clone(), &drain.moves);
+    let left = |drain: &Draining| bytes_left(&drain.member, &drain.plan, &drain.moves);
     assert_eq!(left(&draining(3, 100, 40)), Some(260));
     assert_eq!(left(&draining(5_000, 100, 40)), Some(499_960));
     let mut drain = draining(3, 100, 40);
@@ -151,13 +151,13 @@ fn a_drain_that_does_not_advance_has_no_time_left() {
     };
 
     assert!(after(|_| ()).is_some());
-    assert_eq!(
-        after(|drain| drain
-            .plan
-            .blocked
-            .push(format!("{} is paused", drain.member.id))),
-        None
-    );
+    let is_blocked = |drain: &mut Draining| {
+        let mut blocker = Fact::new(FactKind::Other, "n1 is paused".into());
+        blocker.blocks = true;
+        blocker.node = drain.member.id.clone();
+        drain.plan.add(blocker);
+    };
+    assert_eq!(after(is_blocked), None);
     let fails = |drain: &mut Draining| drain.moves.moves[0].last_error = "dead".into();
     assert_eq!(after(fails), None);
 }
