@@ -1,5 +1,7 @@
 //! A topic with its settings and partitions.
 
+#[cfg(doc)]
+use super::LocationView;
 use super::{Backlog, Block, ChildView, Expiring, Settings, schemas};
 use narad_core::meta::Rate;
 use schemars::JsonSchema;
