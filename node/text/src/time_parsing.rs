@@ -103,7 +103,7 @@ fn date(text: &str) -> Option<u64> {
         } else {
             "+"
         };
-        timestamp(&format!("{time}{sign}{offset}"))
+        timestamp(&format!("{}{sign}{offset}", time.trim_end()))
     };
 
     let time = timestamp(text).or_else(without_blank)?;
@@ -156,6 +156,7 @@ mod tests {
             "2000-03-01T05:30:00 05:30",
             "2000-03-01 05:30:00 0530",
             "2000-03-01 05:30:00 +0530",
+            "2000-03-01 05:30:00  0530",
             "2000-02-29 16:00:00 -08:00",
             "2000-03-01 01:00:00+01",
             "2000-03-01t00:00:00z",
