@@ -238,9 +238,9 @@ impl BulkStream {
         Some((&head.request, head.request.from + head.received))
     }
 
-    /// Fills `buf` from the range at the head of the queue, up to that range's end, and returns the
-    /// count. Returns 0 only if nothing is requested or `buf` is empty. Dropping the future loses
-    /// received bytes, and breaks the stream.
+    /// Fills `buf` from the range at the head of the queue, up to the end of its current piece,
+    /// and returns the count. Returns 0 only if nothing is requested or `buf` is empty. Dropping
+    /// the future loses received bytes, and breaks the stream.
     ///
     /// # Errors
     /// [`BulkError::Refused`] removes the request at the head; [`BulkError::Interrupted`] and

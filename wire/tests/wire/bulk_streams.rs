@@ -282,7 +282,12 @@ fn lifting_the_rate_limit_frees_a_copy_that_was_requested_under_it() {
         let mut stream = BulkStream::connect(&source.addr).await.unwrap();
         stream.request(whole).await.unwrap();
         source.server.set_rate_bytes_per_s(0);
-        stream.read_into(&mut received).await.unwrap();
+
+        // A piece that the source has begun under the limit is shorter than the segment.
+        let mut filled = 0;
+        while stream.outstanding() > 0 {
+            filled += stream.read_into(&mut received[filled..]).await.unwrap();
+        }
     });
 
     assert!(received == segment);
