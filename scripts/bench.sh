@@ -17,7 +17,7 @@ usage: scripts/bench.sh [--check] [--peers | --only "COMMAND…"] [--dir DIR] [-
 
   --check      exit with 1 when a bar falls short
   --peers      the same work on Narad, Redis, NATS, beanstalkd and RabbitMQ, which apt installs where they are missing
-  --only LIST  of storage, copy, freeze, produce, flow, once, throttle, drain, costs, outage and peers
+  --only LIST  of storage, copy, freeze, produce, flow, once, backlog, throttle, drain, costs, outage and peers
                (default: the first three; each of the others takes some minutes more)
   --dir DIR    where data goes, on a real disk with 8 GiB of room (default: /var/tmp, or target)
   --out DIR    where results go (default: bench/results/TIME-COMMIT)
@@ -54,7 +54,7 @@ while (($#)); do
 done
 for command in $ONLY; do
   case "$command" in
-  storage | copy | freeze | produce | flow | once | throttle | drain | costs | outage | peers) ;;
+  storage | copy | freeze | produce | flow | once | backlog | throttle | drain | costs | outage | peers) ;;
   *) wrong_usage "there is no benchmark '$command'" ;;
   esac
 done
@@ -109,7 +109,7 @@ for command in $ONLY; do
     ;;
   produce) run produce --nodes 1 --slot-ms 500 --bytes 64MiB ;;
   flow) run flow --nodes 1 --bytes 32MiB --backlog 256MiB ;;
-  once) run once ;;
+  once | backlog) run "$command" ;;
   throttle) run throttle --bytes 64MiB ;;
   drain) run drain ;;
   costs) run costs ;;

@@ -4,6 +4,9 @@ Every program takes a mode: `work`, `single`, `bulk` or `fill`. Its variables ar
 JOBS, STEP, SLOTS and JOB_MS, for which a producer pauses. A job is `[number, time of its enqueue in
 ms]`. The program prints `ready`, then `step` after every STEP jobs, but `done` with the sum of
 their numbers after the last. With TIMED, it prints `waited` and the ms for each job.
+
+With BACKOFF_MS, a job that fails is retried after at most that time. With FAIL, a peer's worker
+fails every job, and exits once each has failed.
 """
 
 from __future__ import annotations
@@ -37,6 +40,8 @@ TIMED_PAUSE_MS = 5
 SAMPLES = 100
 #: The jobs of one bulk enqueue, in every program.
 BULK = 1_000
+#: The longest wait of a retry. It is Sidekiq's jitter, which cannot be turned off.
+BACKOFF_S = 10
 queue_numbers = itertools.count()
 
 
@@ -65,7 +70,7 @@ class Contender:
 class Run:
     contender: Contender
     server: Server
-    #: `drain`, `wait`, `whole`, `single` or `bulk`.
+    #: `drain`, `retries`, `wait`, `whole`, `single` or `bulk`.
     what: str
     jobs: int
     slots: int = 10
@@ -201,10 +206,19 @@ def new_queues(run: Run) -> Iterator[str]:
     with narad.BlockingClient([run.server.address]) as client:
         if "AWS_ENDPOINT_URL" not in run.contender.variables:  # Celery makes its own
             for name in names:
-                client.create_topic(name, delete_acked=True)
+                client.create_topic(name, delete_acked=True, retry_backoff=f"{BACKOFF_S * 4 // 5}s..{BACKOFF_S}s")
         yield ",".join(names)
         for name in names:
             client.delete_topic(name)
+
+
+def fail_all_on_narad(run: Run, topic: str) -> None:
+    with narad.BlockingClient([run.server.address]) as client:
+        failed = 0
+        while failed < run.jobs:
+            jobs = client.consume(topic, BULK, wait_ms=1_000)
+            failed += sum(job.deliveries == 1 for job in jobs)
+            client.nack(topic, jobs)
 
 
 def measure(run: Run, timed_s: float) -> Result:
@@ -214,6 +228,8 @@ def measure(run: Run, timed_s: float) -> Result:
 
     def variables(address: str, job_ms: int) -> dict[str, str]:
         numbers = {"JOBS": run.jobs, "STEP": run.step, "SLOTS": run.slots, "JOB_MS": job_ms}
+        if run.what == "retries":
+            numbers["BACKOFF_MS"] = BACKOFF_S * 1_000
         named = {"ADDRESS": address, "REDIS_URL": f"redis://{address}", "QUEUE": queues}
         return named | {name: str(number) for name, number in numbers.items()} | contender.variables
 
@@ -222,6 +238,15 @@ def measure(run: Run, timed_s: float) -> Result:
             producer.communicate()
             if producer.returncode:
                 sys.exit(f"{contender.name} could not enqueue its jobs")
+
+    def fail_all() -> None:
+        if server.is_narad:
+            return fail_all_on_narad(run, queues)
+
+        with started(contender.worker, variables(near, 0) | {"FAIL": "1"}) as worker:
+            worker.communicate()
+            if worker.returncode:
+                sys.exit(f"{contender.name} could not fail its jobs")
 
     with new_queues(run) as queues:
         own = variables(far if run.is_far else near, run.job_ms)
@@ -233,7 +258,12 @@ def measure(run: Run, timed_s: float) -> Result:
                 produce("single", TIMED_PAUSE_MS)
                 return watch(worker, run, timed_s)
 
-        if run.what == "drain":
+        has_backlog = run.what in ("drain", "retries")
+        if has_backlog:
             produce("fill")
-        with started(contender.worker if run.what == "drain" else [*contender.producer, run.what], own) as process:
+        if run.what == "retries":
+            fail_all()
+            time.sleep(BACKOFF_S)
+
+        with started(contender.worker if has_backlog else [*contender.producer, run.what], own) as process:
             return watch(process, run, timed_s)

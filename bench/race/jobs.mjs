@@ -4,7 +4,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 export const mode = process.argv[2];
 export const [host, port] = process.env.ADDRESS.split(":");
 export const slots = Number(process.env.SLOTS);
-const jobs = Number(process.env.JOBS);
+export const jobs = Number(process.env.JOBS);
 const step = Number(process.env.STEP);
 const jobMs = Number(process.env.JOB_MS);
 const isTimed = "TIMED" in process.env;

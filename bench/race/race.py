@@ -97,6 +97,7 @@ def all_runs(options: argparse.Namespace) -> dict[str, Run]:
 
     for run in ours, in_node, *peers:
         name = run.contender.name
+        runs[f"retries: {name}"] = replace(run, what="retries")
         runs[f"enqueue singly: {name}"] = replace(run, what="single")
         runs[f"enqueue singly, 1 ms: {name}"] = replace(run, what="single", is_far=True)
         runs[f"enqueue in bulk: {name}"] = replace(run, what="bulk", jobs=20_000)
@@ -118,6 +119,8 @@ def bars() -> list[Bar]:
         Bar("drain, 1 ms: asyncio", peers("drain, 1 ms"), 3),
         Bar("drain, 1 ms: Rust", peers("drain, 1 ms"), 10),
         Bar("drain, 1 ms: Python, one slot", peers("drain, 1 ms"), 2),
+        Bar("retries: Python", peers("retries"), 2),
+        Bar("retries: Node.js", peers("retries"), 2),
         Bar("drain: Rust, typed", ["drain: Rust"], 0.95),
         Bar("three nodes: Python", ["drain: Python"], 0.8),
         Bar("three nodes: Rust", ["drain: Rust"], 0.8),

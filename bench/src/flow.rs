@@ -308,17 +308,40 @@ pub(crate) async fn flow(
     Ok((slot, seconds, consumers.times()))
 }
 
-/// Works off a backlog, and returns the records a second.
+/// What working off a backlog has taken.
+pub(crate) struct WorkOff {
+    pub(crate) records_per_s: f64,
+    /// The nodes' processor time for a record.
+    pub(crate) node_us: f64,
+    /// The bytes that the nodes have read, over those of the records.
+    pub(crate) times_read: f64,
+}
+
+/// Works off a backlog of so many records.
 pub(crate) async fn work_off(
     cluster: &Measured,
     records: u64,
     stop: &Stop,
-) -> Result<f64, RigError> {
+) -> Result<WorkOff, RigError> {
+    let used_s = || cluster.cpu().seconds().unwrap_or(f64::NAN);
+    let read_bytes = || {
+        cluster
+            .cpu()
+            .read_bytes()
+            .map_or(f64::NAN, |bytes| bytes as f64)
+    };
+    let before_s = used_s();
+    let before_bytes = read_bytes();
+
     let began = Instant::now();
     let (consumers, tasks) = consume(cluster.servers(), TOPIC).await?;
-
     let seconds = until_acked(&consumers, tasks, records, began, stop).await?;
-    Ok(records as f64 / seconds)
+
+    Ok(WorkOff {
+        records_per_s: records as f64 / seconds,
+        node_us: (used_s() - before_s) * 1e6 / records as f64,
+        times_read: (read_bytes() - before_bytes) / (records as f64 * RECORD_BYTES as f64),
+    })
 }
 
 /// Stops the consumers once they have acked so many records, and returns the seconds since `began`.

@@ -3,6 +3,7 @@
 //! Invariants: it imports nothing of the node; figures come from histograms of every
 //! sample; a run that loses a record fails.
 
+pub mod backlog;
 pub mod copy;
 pub mod costs;
 pub mod cpu;

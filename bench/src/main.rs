@@ -4,6 +4,7 @@
 //! for wrong usage.
 
 use clap::{Parser, Subcommand};
+use narad_bench::backlog::{self, BacklogArgs};
 use narad_bench::copy::{self, CopyArgs};
 use narad_bench::costs::{self, CostsArgs};
 use narad_bench::drain::{self, DrainArgs};
@@ -64,6 +65,8 @@ enum Command {
     Drain(DrainArgs),
     /// What dedup ids and ordered keys cost, with bars
     Once(OnceArgs),
+    /// Backlogs of retries, delayed jobs and ordered keys against a plain one, with bars
+    Backlog(BacklogArgs),
     /// Allocations, system calls, clock reads and processor time a job, with one shard and with
     /// many
     Costs(CostsArgs),
@@ -132,6 +135,10 @@ async fn run(cli: Cli, stop: &Stop) -> Result<bool, Box<dyn Error>> {
         Command::Drain(args) => judge(args.check, with(drain::text, drain::run(args, stop).await?)),
         Command::Flow(args) => judge(args.check, with(flow::text, flow::run(args, stop).await?)),
         Command::Once(args) => judge(args.check, with(flow::text, once::run(args, stop).await?)),
+        Command::Backlog(args) => judge(
+            args.check,
+            with(flow::text, backlog::run(args, stop).await?),
+        ),
         Command::Neighbours(args) => judge(
             args.check,
             with(flow::text, neighbours::run(args, stop).await?),

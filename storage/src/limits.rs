@@ -205,10 +205,15 @@ pub const MAX_SEGMENT_SUM: u64 = 1 << 46;
 /// Holes that one scan reports separately; further ones are merged into the last.
 pub const MAX_HOLES: usize = 1 << 12;
 
-/// Sealed segment files that one log keeps open, and read-ahead states that it keeps.
+/// Sealed segment files that one log keeps open.
 pub const OPEN_SEGMENTS: usize = 4;
 
-/// The largest internal read, in bytes. A log keeps at most twice this much decoded read-ahead,
+/// The readers whose read-ahead a log keeps while half of its executor's budget for that is used.
+pub const READERS_MIN: usize = 4;
+/// The most that it keeps otherwise. Each read searches them, and some are never used again.
+pub const READERS_MAX: usize = 32;
+
+/// The largest internal read, in bytes. Those few readers keep at most twice this much decoded,
 /// because a replay reads the disk in large chunks and returns small batches.
 pub const READ_AHEAD_BYTES: usize = 4 << 20;
 

@@ -33,6 +33,7 @@ pub mod calls;
 mod children;
 mod consumer;
 mod dedup_ids;
+mod drained;
 mod failover;
 mod handle;
 mod locator;
@@ -80,6 +81,7 @@ pub use spreader::RoundRobinProducer;
 pub use users::{AccessKey, NewSecret};
 #[doc(hidden)]
 pub use {
+    drained::is_drained,
     settings_check::{differing_settings, release_needed_for},
     upgrades::{check_certificates, probe_before_stop},
 };

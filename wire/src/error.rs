@@ -170,13 +170,10 @@ impl WireFault {
     #[doc(hidden)]
     pub fn too_old(node: &str, version: &str, refuser: &str) -> Self {
         let oldest = Release::OLDEST_PEER;
-        let current = Release::current();
         let version = version.escape_debug();
 
         let message = format!("{node} runs {version}, and this {refuser} needs {oldest} or later");
-        Self::new(ErrorCode::Unsupported, message).hint(format!(
-            "upgrade all nodes to {oldest} first, or stop all nodes and start {current}"
-        ))
+        Self::new(ErrorCode::Unsupported, message).hint(Release::upgrade_step())
     }
 
     /// Adds a redirect to the error: the `host:port` of the node to call instead.

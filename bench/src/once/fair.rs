@@ -5,7 +5,7 @@
 
 use super::OnceArgs;
 use crate::error::RigError;
-use crate::flow::{self, BATCH, RECORD_BYTES, TOPIC};
+use crate::flow::{self, BATCH, TOPIC, WorkOff};
 use crate::report::bars::{Bar, Bound};
 use crate::rig::bench_cluster::Measured;
 use crate::rig::callers::Marks;
@@ -58,18 +58,12 @@ const LAYOUTS: [Layout; 4] = [
     },
 ];
 
-struct Run {
-    records_per_s: f64,
-    /// The bytes that the node has read while its consumers ran, over those of the records.
-    times_read: f64,
-}
-
 async fn work_off(
     args: &OnceArgs,
     cluster: &Measured,
     layout: &Layout,
     stop: &Stop,
-) -> Result<Run, RigError> {
+) -> Result<WorkOff, RigError> {
     let calls = args.calls() * layout.keys / KEYS_PER_BACKLOG;
     let marks = match layout.is_scattered {
         true => Marks::ScatteredKeys(layout.keys),
@@ -78,16 +72,7 @@ async fn work_off(
     let caller = flow::producer(cluster, marks).await?;
     let records = flow::produce(&caller, calls, cluster, stop).await?.records;
 
-    let before_bytes = cluster.cpu().read_bytes();
-    let records_per_s = flow::work_off(cluster, records, stop).await?;
-    let after_bytes = cluster.cpu().read_bytes();
-
-    let read_bytes = after_bytes.zip(before_bytes);
-    let read_bytes = read_bytes.map_or(f64::NAN, |(after, before)| (after - before) as f64);
-    Ok(Run {
-        records_per_s,
-        times_read: read_bytes / (records as f64 * RECORD_BYTES as f64),
-    })
+    flow::work_off(cluster, records, stop).await
 }
 
 pub(super) async fn measure(

@@ -106,12 +106,18 @@ pub(crate) enum Marks {
     ScatteredKeys(u64),
     /// Each key has so many consecutive records.
     KeyBlocks(u64),
+    /// Each is delayed by between this time and twice that, in no order.
+    DelaysMs(u64),
 }
 
 /// The dedup id of this number, as long as those of our producers.
 pub(crate) fn dedup_id(number: u64) -> [u8; 32] {
     let number = u128::from(number);
     std::array::from_fn(|nth| b"0123456789abcdef"[(number >> (4 * nth)) as usize % 16])
+}
+
+fn hash(number: u64) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::new().hash_one(number)
 }
 
 /// Produces to a topic.
@@ -141,7 +147,7 @@ impl ProduceCaller {
         })
     }
 
-    /// Gives each record an id or a key.
+    /// Gives each record an id, a key or a delay.
     pub(crate) fn with_marks(self, marks: Marks) -> Self {
         Self { marks, ..self }
     }
@@ -158,11 +164,19 @@ impl ProduceCaller {
                 bytes.extend(numbers.flat_map(|number| (number % keys).to_le_bytes()))
             }
             Marks::ScatteredKeys(keys) => {
-                let hash = |number| BuildHasherDefault::<DefaultHasher>::new().hash_one(number);
                 bytes.extend(numbers.flat_map(|number| (hash(number) % keys).to_le_bytes()))
             }
             Marks::KeyBlocks(records) => {
                 bytes.extend(numbers.flat_map(|number| (number / records).to_le_bytes()))
+            }
+            Marks::DelaysMs(least_ms) => {
+                for number in numbers {
+                    let fields = Fields {
+                        delay_ms: least_ms + hash(number) % least_ms,
+                        ..Fields::default()
+                    };
+                    Extras::encode(fields, std::iter::empty(), &mut bytes);
+                }
             }
             Marks::Ids => {
                 for id in numbers.map(dedup_id) {
@@ -188,7 +202,7 @@ impl Caller for ProduceCaller {
             let mark = &marks[nth * each_bytes..][..each_bytes];
             match self.marks {
                 Marks::None => {}
-                Marks::Ids => record.extras = ExtrasRef(mark),
+                Marks::Ids | Marks::DelaysMs(_) => record.extras = ExtrasRef(mark),
                 Marks::Keys(_) | Marks::ScatteredKeys(_) | Marks::KeyBlocks(_) => {
                     record.key = Some(mark)
                 }

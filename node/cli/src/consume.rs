@@ -36,6 +36,8 @@ const BATCH_BYTES: u32 = 1 << 20;
 /// Duration of one long poll. Without --follow, an empty response after this time means that no
 /// record is available.
 const PARK_MS: u32 = 1_000;
+/// The wait of a poll that is to end at once. With 0 the node would wait for a hanging owner.
+const BRIEF_MS: u32 = 1;
 /// Most leases tracked for release at exit with --no-ack. Older ones expire.
 const HELD_MAX: usize = 65_536;
 
@@ -271,6 +273,7 @@ impl Run<'_> {
         } else {
             BATCH_RECORDS
         };
+        let mut should_park = self.args.follow;
 
         loop {
             let records_left = self
@@ -292,17 +295,19 @@ impl Run<'_> {
                     .unwrap_or(u32::MAX)
                     .min(batch_records),
                 max_bytes: BATCH_BYTES,
-                wait_ms: PARK_MS,
+                wait_ms: if should_park { PARK_MS } else { BRIEF_MS },
                 visibility_ms: self.args.visibility_ms.unwrap_or(0),
                 local_only: false,
             };
             self.unread = self.session.consume_once(&self.args.topic, request).await?;
             if self.unread.is_empty() {
-                if self.args.follow {
-                    continue;
+                if !self.args.follow && (should_park || self.is_drained().await) {
+                    return Ok(());
                 }
-                return Ok(());
+                should_park = true;
+                continue;
             }
+            should_park = self.args.follow;
 
             let turns = self.hand_over(&progress).await?;
             // The next batch is sized so that the reader needs about four turns for it.
@@ -316,6 +321,10 @@ impl Run<'_> {
                 ))
             ));
         }
+    }
+
+    async fn is_drained(&self) -> bool {
+        client::is_drained(self.session, &self.args.topic, self.held.len() as u64).await
     }
 
     fn interrupted(&self) -> CliResult {

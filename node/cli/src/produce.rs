@@ -31,7 +31,6 @@ use narad_wire::client::RoundRobinProducer;
 use narad_wire::runtime::Tokio;
 use sending::{Sent, send};
 use source::Source;
-use std::collections::BTreeSet;
 use std::path::Path;
 use std::pin::pin;
 use std::time::{Duration, Instant};
@@ -158,6 +157,13 @@ async fn pump(
     let began = Instant::now();
     let batches = &mut reader.batches;
     let round_robin = session.round_robin_producer(&args.topic);
+    // Without the owners, a batch stays whole, as it must for a named partition.
+    if args.partition.is_none() {
+        interrupt
+            .unless_interrupted(round_robin.look_up_owners())
+            .await;
+    }
+
     let mut requests = FuturesUnordered::new();
     let mut failure: Option<CliError> = None;
     let mut is_reading = true;
@@ -172,7 +178,7 @@ async fn pump(
         match next_event(room, rate_pause, batches, &mut requests, interrupt).await {
             Event::Read(Ok(batch)) => {
                 read_bytes += batch.size_bytes(bounds.key_bytes) as u64;
-                let (mut records, outcome) = parse(args, &batch, line_names, &progress, tally);
+                let (records, outcome) = parse(args, &batch, line_names, &progress, tally);
                 if let Err(error) = outcome {
                     failure.get_or_insert(error);
                     is_reading = false;
@@ -180,14 +186,10 @@ async fn pump(
 
                 // The records before a bad line are still sent.
                 if !records.is_empty() {
-                    let round_robin = &round_robin;
-                    let interrupt = interrupt.clone();
-                    let request = async move {
-                        let sent = send(session, round_robin, args, &mut records, interrupt).await;
-                        let numbers =
-                            BTreeSet::from_iter(records.iter().map(|(number, _)| *number));
+                    let sending = send(session, &round_robin, args, records, interrupt.clone());
+                    let request = sending.map(move |(sent, numbers)| {
                         (sent, batch.copy_lines(|number| numbers.contains(&number)))
-                    };
+                    });
                     requests.push(request.boxed_local());
                 }
             }

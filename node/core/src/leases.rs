@@ -13,7 +13,8 @@
 //! The table has two parts. `jobs` owns the state of every record, and is the only place where one
 //! ends. `order` decides which job goes next. The other submodules are the table's operations:
 //! `reserve` grants leases, `settle` ends them, `follow` saves and copies the table, `handover`
-//! passes it to a new owner, and `reopening` to a recovered log. None does I/O or reads a clock.
+//! passes it to a new owner, and `reopening` to a recovered log. `lookahead` tells the owner which
+//! records it will soon need. None does I/O or reads a clock.
 //!
 //! # Invariants
 //!
@@ -48,6 +49,7 @@ mod jobs;
 mod key_listing;
 mod key_purge;
 mod limits;
+mod lookahead;
 mod memory;
 mod newest;
 mod notes;
@@ -80,6 +82,7 @@ use jobs::Jobs;
 pub use key_listing::{KeyJobCounts, LISTED_KEYS_MAX};
 pub use key_purge::{KEY_PURGE_STEP_RECORDS, KeyPurgeStep};
 use limits::{Limits, View};
+pub use lookahead::Horizon;
 pub use operator_commands::{GiveBackError, JobState, UnfinishedJob};
 use order::DeliveryOrder;
 pub use order::{IndexSize, NEIGHBOUR_RECORDS};
@@ -96,7 +99,7 @@ pub use readiness::Readiness;
 pub use reasons::FailureReason;
 pub use request::{Purpose, ReserveRequest};
 pub use schedule::ClockSnapshot;
-pub use settle::{Settle, StaleLease};
+pub use settle::{Expiry, Settle, StaleLease};
 pub use tracker::LeaseSyncRequest;
 pub use update::{JobSnapshot, JobStateChange, LeaseTableUpdate, ReasonRef};
 use waiting::WaitingJobs;
@@ -258,6 +261,11 @@ impl LeaseTable {
     /// The table's delivery settings.
     pub const fn policy(&self) -> DeliveryPolicy {
         self.limits.policy
+    }
+
+    /// Whether the records of a key have to finish in the order of the log.
+    pub fn is_sequential(&self) -> bool {
+        self.order.is_sequential()
     }
 
     /// Every record below this offset is done.

@@ -29,6 +29,13 @@ impl Release {
         self < Self::OLDEST_PEER
     }
 
+    /// What an operator has to do about a node that is too old.
+    pub fn upgrade_step() -> String {
+        let oldest = Self::OLDEST_PEER;
+        let current = Self::current();
+        alloc::format!("upgrade all nodes to {oldest} first, or stop all nodes and start {current}")
+    }
+
     /// The release of a version. What cannot be parsed is older than any release.
     pub fn of_version(version: &str) -> Self {
         let mut parts = version

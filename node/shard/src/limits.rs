@@ -171,7 +171,7 @@ pub const LOG_SCAN_BATCH_BYTES: usize = 1 << 20;
 
 /// Longest sleep of an idle dispatcher, which new records end sooner.
 pub(crate) const WAL_DISPATCH_IDLE_MS: u64 = 10_000;
-/// After so long, a consume answers with the records that it has. Scattered retries take a read
+/// After so long, a consume answers with the records that it has. Scattered jobs can take a read
 /// each, and a node that has forwarded the call would give a late answer's records back.
 pub(crate) const DELIVERY_BUDGET_MS: u64 = 1_000;
 /// A long poll pauses after this many tries that brought nothing, so that a record which is ready
@@ -267,19 +267,18 @@ pub(crate) const PREPARING_MEMORY_PERCENT: u64 = 60;
 /// Beyond this percentage it drops them, so that its own partitions refuse no produces.
 pub(crate) const PREPARED_MEMORY_MAX_PERCENT: u64 = 70;
 const _: () = assert!(PREPARED_MEMORY_MAX_PERCENT < DELAY_AND_DEDUP_MEMORY_PERCENT);
-/// A fair topic reads the frames around its jobs if that takes at most so much more for each job
-/// that it needs soon. The disk takes little longer than for the job alone.
-pub(crate) const TURN_READ_BYTES: u64 = 128 << 10;
-/// So many of those reads go to the disk together.
-pub(crate) const TURN_READS_MAX: usize = 8;
+/// A span of up to this size takes the disk little longer than a single job does.
+pub(crate) const SHORT_SPAN_BYTES: u64 = 128 << 10;
+/// So many reads of spans go to the disk together.
+pub(crate) const SPAN_READS_MAX: usize = 8;
 /// No further read joins those once they have this size, which bounds their memory.
-pub(crate) const TURN_READS_MAX_BYTES: u64 = 2 << 20;
+pub(crate) const SPAN_READS_MAX_BYTES: u64 = 2 << 20;
 /// A consume looks so many records ahead for those reads.
-pub(crate) const TURN_LOOKAHEAD_RECORDS: usize = 256;
-/// So many turns in a row in the log's order are read as in a plain topic, which reads ahead.
-pub(crate) const TURNS_IN_LOG_ORDER_MIN: u64 = 32;
-/// The most memory that a partition's records for later turns take, if the node's budget has it:
-/// twenty jobs of 1 KiB for each of 10,000 keys. A purge frees them all in one step.
+pub(crate) const SPAN_LOOKAHEAD_RECORDS: usize = 256;
+/// So many consecutive records are read like a plain backlog, for which the log reads ahead.
+pub(crate) const IN_LOG_ORDER_MIN_RECORDS: u64 = 32;
+/// The most memory that a partition's kept records take, if the node's budget has it: twenty jobs
+/// of 1 KiB for each of 10,000 keys. A purge frees them all in one step.
 pub(crate) const KEPT_RECORDS_MAX_BYTES: u64 = 256 << 20;
 /// Summaries whose keys are indexed in one step: about a third of a millisecond.
 pub(crate) const KEY_STEP_SUMMARIES: usize = 256;

@@ -17,11 +17,11 @@ pub(crate) mod prepared;
 pub mod read_failures;
 pub(crate) mod readiness;
 pub(crate) mod saving;
+mod scattered_reads;
 pub(crate) mod scheduling;
 pub(crate) mod source;
 pub mod stall;
 pub(crate) mod takeover;
-mod turn_reads;
 mod write_rate;
 
 use crate::partition_queue::PartitionQueue;

@@ -1,8 +1,8 @@
-//! Records without a key reach every node, shard and partition.
+//! Records without a key reach every node, shard and partition. Those with one go to its owner.
 
 use crate::setup::founding;
 use crate::support::commands::ok;
-use crate::support::{PATIENCE, wait_settled};
+use crate::support::{PATIENCE, wait_for, wait_settled};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use std::time::Instant;
@@ -80,4 +80,48 @@ fn short_runs_reach_every_node_and_partition_and_no_other_cluster() {
         produce_one();
     }
     assert_eq!(counts(&other_server, "t"), [0]);
+}
+
+/// Produces a record for each of 200 keys, and returns the totals.
+fn produce_keyed(server: &str) -> Value {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let lines: String = (0..200).map(|key| format!("{key}:job\n")).collect();
+    std::fs::write(&file, lines).unwrap();
+
+    let path = file.path().to_str().unwrap();
+    let args = [
+        "--json",
+        "produce",
+        "t",
+        "--key-separator",
+        ":",
+        "--file",
+        path,
+    ];
+    serde_json::from_str(&ok(server, &args)).unwrap()
+}
+
+#[test]
+fn records_with_keys_pass_no_ingress_wal() {
+    let (_cluster, server) = founding(2, &[]);
+    ok(&server, &["topic", "create", "t", "--partitions", "4"]);
+
+    // A log that is not open yet, or an owner that is slow to connect, needs the WAL.
+    wait_for("all go to their owners", || {
+        (produce_keyed(&server)["committed"] == 200).then_some(())
+    });
+}
+
+#[test]
+fn the_records_of_a_dead_owner_reach_an_ingress_wal() {
+    let (mut cluster, server) = founding(3, &[]);
+    ok(&server, &["topic", "create", "t", "--partitions", "6"]);
+    cluster.nodes[2].kill();
+
+    let totals = produce_keyed(&server);
+
+    assert!(
+        totals["records"] == 200 && totals["accepted"] != 0,
+        "{totals}"
+    );
 }

@@ -20,6 +20,7 @@ mod rate_setting;
 mod replacing;
 mod retention;
 mod retention_clocks;
+mod scattered_jobs;
 mod schedules;
 mod settings_guard;
 mod shared_turns;

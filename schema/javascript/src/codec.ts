@@ -11,6 +11,7 @@ const TYPE_HEADER = "content-type";
 const BYTES_TYPE = "application/octet-stream";
 
 type HeaderValue = string | { base64: string };
+type Fields = { payload: string } & Record<string, unknown>;
 
 /** A leased record as a node sends it. */
 export interface Message {
@@ -40,9 +41,23 @@ function encodeText(name: string, value: string | Uint8Array): HeaderValue {
   throw new TypeError(`${name} must be a string or bytes`);
 }
 
+/** A job as a line of a batch. */
 export function encodeJob(data: unknown, options: JobOptions, dedupId: string | undefined): string {
+  const { payload, ...others } = jobFields(data, options, dedupId);
+
+  // A node stores a string as its text, and other JSON as it is written. So only text that is not
+  // JSON, or is the JSON of a string, has to be escaped.
+  const needsEscape = isUint8Array(data) || payload.startsWith('"');
+  const written = needsEscape ? JSON.stringify(payload) : payload;
+
+  const rest = JSON.stringify(others).slice(1);
+  return `{"payload":${written}${rest === "}" ? "" : ","}${rest}`;
+}
+
+/** The fields of a job's record, with its payload as the text to store. */
+export function jobFields(data: unknown, options: JobOptions, dedupId: string | undefined): Fields {
   const isBytes = isUint8Array(data);
-  const line: Record<string, unknown> = isBytes
+  const line: Fields = isBytes
     ? { payload: base64(data), payload_encoding: "base64" }
     : { payload: writeJson(data) };
 
@@ -67,7 +82,7 @@ export function encodeJob(data: unknown, options: JobOptions, dedupId: string | 
   }
 
   if (dedupId !== undefined) line.dedup_id = checkDedupId(dedupId);
-  return JSON.stringify(line);
+  return line;
 }
 
 /** Exchanges one UUID for another in a line of `encodeJob`, whose last field is the id. */

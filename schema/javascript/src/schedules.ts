@@ -1,7 +1,7 @@
 // Schedules, to and from the JSON of a node.
 
 import { checkNames, checkWhole } from "./checks.js";
-import { encodeJob, type Payload, setData } from "./codec.js";
+import { jobFields, type Payload, setData } from "./codec.js";
 import type { Schedule, ScheduleOptions } from "./types.js";
 
 const OPTIONS = ["data", "cron", "zone", "everyMs", "maxLateMs", "key", "headers", "dedupId"];
@@ -31,7 +31,7 @@ export function encodeSchedule(options: ScheduleOptions<unknown>): string {
   checkNames("setSchedule", options, OPTIONS);
 
   return JSON.stringify({
-    ...JSON.parse(encodeJob(options.data, options, options.dedupId)),
+    ...jobFields(options.data, options, options.dedupId),
     cron: options.cron,
     zone: options.zone,
     every_ms: optionalMs("everyMs", options.everyMs),

@@ -116,6 +116,14 @@ test("data", async (t) => {
     assert.deepEqual(dataOf(await roundTrip("own", values)), values);
   });
 
+  await t.test("null, text that looks like JSON and deep nesting are stored as their JSON", async () => {
+    const deep = JSON.parse(`${"[".repeat(1_000)}${"]".repeat(1_000)}`);
+    const values = [null, false, "", "null", '{"a":1}', { payload: "\n\u2028", offset: 1 }, deep];
+
+    const wanted = values.map((data) => JSON.stringify(data));
+    assert.deepEqual(textsOf(await roundTrip("verbatim", values)), wanted);
+  });
+
   await t.test("other programs read the same numbers, also from a job added again", async () => {
     const text = `{"id":${ID},"float":1.152921504606847e+18,"zero":-0.0}`;
     const again = await roundTrip("again", dataOf(await foreignJobs("first", [text])));

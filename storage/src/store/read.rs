@@ -7,11 +7,12 @@
 //! advances or fails, so a caller may repeat it until it reaches that mark.
 
 use super::Store;
+use super::cache::{REQUESTED_BYTES, limit_bytes};
 use super::losses::Loss;
 use super::read_ahead::ReadAhead;
 use crate::error::StorageError;
 use crate::format::batch::{StoredRecord, compact_sparse_batches};
-use crate::limits::{IO_DEPTH, OPEN_SEGMENTS, READ_AHEAD_BYTES};
+use crate::limits::{IO_DEPTH, READ_AHEAD_BYTES, READERS_MAX, READERS_MIN};
 use narad_core::ids::{Offset, WallMs};
 use narad_core::leases::OffsetRange;
 use narad_core::manifest::SegmentId;
@@ -435,11 +436,21 @@ impl Store {
         if !reader.rest() {
             return;
         }
-        let mut state = self.state.borrow_mut();
-        state.read_aheads.push(reader);
-        let mut bytes: usize = state.read_aheads.iter().map(|s| s.bytes).sum();
-        while state.read_aheads.len() > OPEN_SEGMENTS || bytes > 2 * READ_AHEAD_BYTES {
-            bytes -= state.read_aheads.remove(0).bytes;
+        let readers = &mut self.state.borrow_mut().read_aheads;
+        readers.push(reader);
+
+        // A reader that goes through the log will come back for what it has requested, so it stays
+        // while there is room. Of the others, the oldest go first.
+        let is_crowded =
+            readers.len() > READERS_MAX || REQUESTED_BYTES.get() > limit_bytes() as u64 / 2;
+        let may_go = |reader: &ReadAhead| is_crowded || reader.is_narrow();
+        while let Some(oldest) = readers.iter().position(may_go) {
+            let spare = readers.iter().filter(|reader| may_go(reader));
+            let spare_bytes: usize = spare.clone().map(|reader| reader.bytes).sum();
+            if spare.count() <= READERS_MIN && spare_bytes <= 2 * READ_AHEAD_BYTES {
+                break;
+            }
+            readers.remove(oldest);
         }
     }
 

@@ -148,6 +148,10 @@ impl ReadAhead {
         self.narrow = pos.map(|pos| (pos + NARROW_READ_BYTES, NARROW_READ_BYTES));
     }
 
+    pub(crate) const fn is_narrow(&self) -> bool {
+        self.narrow.is_some()
+    }
+
     /// Counts what the reader keeps until its next read, and returns whether the executor has room
     /// for that.
     pub(crate) fn rest(&mut self) -> bool {

@@ -73,6 +73,24 @@ fn a_record_out_of_order_costs_less_than_a_step_of_the_index_and_records_in_orde
 }
 
 #[test]
+fn ten_readers_that_take_turns_keep_what_they_have_read_ahead() {
+    run("read-cost-readers", |root| async move {
+        let log = filled(&root, 1_000).await;
+
+        // Each goes through its own part of the log.
+        for step in (0..4_000).step_by(100) {
+            for first in (0..RECORDS).step_by(4_000) {
+                let read = log.read(Offset(first + step), 100, 1 << 20).await.unwrap();
+                assert_eq!(read.records.len(), 100);
+            }
+        }
+
+        let stats = log.stats();
+        assert!(stats.read_bytes < 2 * stats.bytes, "{stats:?}");
+    });
+}
+
+#[test]
 fn damage_in_a_frame_that_was_verified_earlier_is_found() {
     run("read-cost-damage", |root| async move {
         let log = filled(&root, 4_000).await;

@@ -17,7 +17,8 @@ use crate::error::{ErrorCode, WireFault};
 use crate::limits::PRODUCER_BATCH_BYTES;
 use crate::runtime::Runtime;
 use narad_core::ids::PartitionIndex;
-use std::collections::BTreeSet;
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Instant;
 
@@ -29,6 +30,8 @@ const SENT_ONCE: CallKind = CallKind::Produce {
 pub struct RoundRobinProducer<R: Runtime> {
     locator: PartitionOwnerCache<R>,
     deadline: Option<Instant>,
+    /// The node to which the next call goes first. A retry leaves the choice to the client.
+    owner: Cell<Option<Rc<str>>>,
 }
 
 impl<R: Runtime> Client<R> {
@@ -37,6 +40,7 @@ impl<R: Runtime> Client<R> {
         RoundRobinProducer {
             locator: PartitionOwnerCache::new(self.clone(), topic),
             deadline: None,
+            owner: Cell::default(),
         }
     }
 }
@@ -49,7 +53,36 @@ impl<R: Runtime> RoundRobinProducer<R> {
         Self {
             locator: self.locator.clone(),
             deadline: Some(deadline),
+            owner: Cell::new(self.owner.take()),
         }
+    }
+
+    /// Looks the owners up for [`Self::split_by_owner`]. A failure costs an extra hop at worst.
+    pub async fn look_up_owners(&self) {
+        let _ = self.locator.get_or_refresh().await;
+    }
+
+    /// Divides a batch by the owners of its keys, since another node would write those records to
+    /// its ingress WAL first. Each part keeps its order, and has a producer that tries its owner
+    /// first. Records without a key or a living owner share one part.
+    pub fn split_by_owner<T>(&self, batch: Vec<(T, Record)>) -> Vec<(Self, Vec<(T, Record)>)> {
+        let table = self.locator.cached_routing_table();
+        let has_several_owners = table.distinct_owner_addresses().len() > 1;
+
+        let mut parts = BTreeMap::<_, Vec<_>>::new();
+        for (label, record) in batch {
+            let key = record.as_ref().routing_key().filter(|_| has_several_owners);
+            let owner = key.and_then(|key| table.owner_of_key(key));
+            parts.entry(owner).or_default().push((label, record));
+        }
+
+        let toward = |owner: Option<&Rc<str>>| Self {
+            locator: self.locator.clone(),
+            deadline: self.deadline,
+            owner: Cell::new(owner.cloned()),
+        };
+        let parts = parts.into_iter();
+        parts.map(|(owner, part)| (toward(owner), part)).collect()
     }
 
     /// As [`Client::produce_once`] with a partition.
@@ -137,7 +170,8 @@ impl<R: Runtime> RoundRobinProducer<R> {
         }
 
         if route.first.is_none() {
-            route.first = self.avoided_owner_of(records, partition);
+            let owner = self.owner.take();
+            route.first = owner.or_else(|| self.avoided_owner_of(records, partition));
         }
 
         let asked = client.nodes().preferred().filter(|_| route.first.is_none());

@@ -8,7 +8,6 @@ use narad_core::plural::count_with_noun;
 use narad_core::release::Release;
 use narad_text::units;
 use narad_wire::client::{MemberView, MembersView};
-use narad_wire::error::WireFault;
 use std::collections::BTreeMap;
 
 const NO_LEADER: &str =
@@ -182,7 +181,7 @@ fn notes_about(member: &MemberView) -> Vec<String> {
     }
 
     if Release::of_version(&member.version).is_too_old() {
-        let step = WireFault::too_old(&member.id, &member.version, "cluster").hint;
+        let step = Release::upgrade_step();
         notes.push(format!(
             "{id} has last registered with a release that is too old; {step}"
         ));

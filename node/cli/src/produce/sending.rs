@@ -5,6 +5,7 @@ use super::unconfirmed::{FailedRecord, UnconfirmedRecords};
 use crate::connect::CliSession;
 use crate::error::CliError;
 use crate::terminal::interrupt::Interrupt;
+use futures::future::join_all;
 use narad_core::backoff::Doubling;
 use narad_core::ids::PartitionIndex;
 use narad_core::record::Record;
@@ -35,9 +36,44 @@ pub(super) struct Sent {
     pub unconfirmed: UnconfirmedRecords,
 }
 
-/// Produces a batch of numbered records, and sends those with transient errors again until the time
-/// is up. The records that were not confirmed remain in `records`.
+impl Sent {
+    fn merge(&mut self, other: Self) {
+        self.committed += other.committed;
+        self.accepted += other.accepted;
+        self.duplicates += other.duplicates;
+        self.bytes += other.bytes;
+        self.sent_again += other.sent_again;
+        self.unconfirmed.merge(other.unconfirmed);
+    }
+}
+
+/// Produces a batch of numbered records at their owners. Returns the numbers of those that were not
+/// confirmed too.
 pub(super) async fn send(
+    session: &CliSession,
+    round_robin: &RoundRobinProducer<Tokio>,
+    args: &ProduceArgs,
+    records: Vec<(u64, Record)>,
+    interrupt: Interrupt,
+) -> (Sent, BTreeSet<u64>) {
+    let parts = round_robin.split_by_owner(records).into_iter();
+    let calls = parts.map(async |(producer, mut part)| {
+        let sent = send_part(session, &producer, args, &mut part, interrupt.clone()).await;
+        (sent, part)
+    });
+
+    let mut total = Sent::default();
+    let mut unconfirmed_numbers = BTreeSet::new();
+    for (sent, left) in join_all(calls).await {
+        total.merge(sent);
+        unconfirmed_numbers.extend(left.iter().map(|(number, _)| *number));
+    }
+    (total, unconfirmed_numbers)
+}
+
+/// Produces records in one call, and sends those with transient errors again until the time is up.
+/// The records that were not confirmed remain in `records`.
+async fn send_part(
     session: &CliSession,
     round_robin: &RoundRobinProducer<Tokio>,
     args: &ProduceArgs,

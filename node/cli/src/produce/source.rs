@@ -6,6 +6,7 @@
 use crate::error::{CliError, CliResult};
 use crate::terminal::pipe::timeout_at;
 use nix::errno::Errno;
+use nix::fcntl::{FcntlArg, fcntl};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::fs::File;
 use std::io::{self, Read};
@@ -24,6 +25,11 @@ const AFTER_STOP_MAX_BYTES: usize = 8 << 20;
 /// The last of those are read one by one, to stop at a line's end. The next reader of a named pipe
 /// would take the rest of a line for a record.
 const SINGLY_READ_BYTES: usize = 256 << 10;
+/// A batch ends where a read ends, so a pipe that is found full is enlarged. Others are left alone:
+/// a user's pipes share a limit, and `narad consume` relies on a pipe of one page.
+const USUAL_PIPE_BYTES: usize = 64 << 10;
+/// The most that the kernel allows by default.
+const LARGE_PIPE_BYTES: i32 = 1 << 20;
 
 /// Stops a [`Source`] from any thread. It holds the time by which the reading ends.
 #[derive(Clone, Debug, Default)]
@@ -43,6 +49,7 @@ pub(super) struct Source {
     stop: Stop,
     is_inside_line: bool,
     after_stop_bytes: usize,
+    is_enlarged: bool,
 }
 
 impl Source {
@@ -61,6 +68,7 @@ impl Source {
             stop: Stop::default(),
             is_inside_line: false,
             after_stop_bytes: 0,
+            is_enlarged: false,
         })
     }
 
@@ -119,6 +127,11 @@ impl Read for Source {
 
         let wanted_bytes = self.chunk_room_bytes().max(1).min(into.len());
         let read_bytes = self.file.read(&mut into[..wanted_bytes])?;
+        if read_bytes == USUAL_PIPE_BYTES && !std::mem::replace(&mut self.is_enlarged, true) {
+            // A file or a user's limit refuses this, which only leaves the batches smaller.
+            let _ = fcntl(&self.file, FcntlArg::F_SETPIPE_SZ(LARGE_PIPE_BYTES));
+        }
+
         self.is_inside_line = !into[..read_bytes].ends_with(b"\n");
         if self.stop.0.get().is_some() {
             self.after_stop_bytes += read_bytes;

@@ -15,13 +15,22 @@
 //! | new dedup ids and delays      | the jobs                   | 75    | 52  | 67  |
 //! | reserving delayed jobs' keys  | the jobs                   | 67    | 47  | 60  |
 //! | an ordered topic's keys       | the jobs and the indexes   | 100   | 70  | 90  |
-//! | keys that a consumer needs    | fair and replacing indexes | 40    | 28  | 36  |
-//! | keys that are read ahead      | fair and replacing indexes | 25    | 17  | 22  |
-//! | records kept for later        | fair and replacing indexes | 18    | 12  | 16  |
+//! | keys that a consumer needs    | all that is read ahead     | 40    | 28  | 36  |
+//! | keys that are read ahead      | all that is read ahead     | 25    | 17  | 22  |
+//! | records kept for later        | all that is read ahead     | 18    | 12  | 16  |
 //! | gaps that a key's purge adds  | the gaps                   | 36    | 25  | 32  |
 //!
-//! Within an account, a use that can wait stops before one that cannot, and leaves it the rest. The
-//! accounts together may exceed the share, since no byte is ever taken back.
+//! What is read ahead is a part of the indexes' account: the indexes of fair and replacing topics,
+//! and the records that any topic keeps for later deliveries.
+//!
+//! Within an account, a use that can wait stops before one that cannot, and leaves it the rest. So
+//! *all* of the lower limit stays below *one* of the higher. That gives 75 from 100, 25 from 40,
+//! and 18 from 25. The 40 lets an index grow beside crowded jobs, as 36 and 62 are below 100. The
+//! 36 is a choice: it gives one partition's gaps a quarter of the share. The accounts together may
+//! exceed the share, since no byte is ever taken back.
+//!
+//! The shard has two more limits, each with its reason: for the ids that it loads after a start,
+//! and for what a move's target prepares.
 //!
 //! An ordered topic cannot pass a waiting job without knowing its key. So such a job *reserves* the
 //! memory for its key among the jobs, and an index uses its reservation first. Delayed records are
@@ -52,6 +61,12 @@ const INDEX_MEMORY_PERCENT: u64 = 40;
 const READ_AHEAD_MEMORY_PERCENT: u64 = 25;
 const KEPT_RECORDS_MEMORY_PERCENT: u64 = 18;
 const GAPS_MEMORY_PERCENT: u64 = 36;
+const _: () = {
+    assert!(DELAY_AND_DEDUP_MEMORY_PERCENT * 9 < 100 * 7);
+    assert!(READ_AHEAD_MEMORY_PERCENT * 9 < INDEX_MEMORY_PERCENT * 7);
+    assert!(KEPT_RECORDS_MEMORY_PERCENT * 9 < READ_AHEAD_MEMORY_PERCENT * 7);
+    assert!(INDEX_MEMORY_PERCENT * 9 / 10 + CROWDED_MEMORY_PERCENT < 100);
+};
 /// An index below this size may use the last tenth of a limit, so that other topics' backlogs do
 /// not turn off a small topic's replacing or fairness. It holds 500 keys, or 25,000 jobs.
 const SMALL_INDEX_BYTES: u64 = 256 << 10;
@@ -64,8 +79,10 @@ pub(crate) const FEW_KEYS: usize = 32;
 pub struct TableMemory {
     /// The leases, the waiting jobs and the dedup ids.
     pub job_bytes: u64,
-    /// The index of keys, with the records that a fair topic keeps for later turns.
+    /// The index of keys.
     pub index_bytes: u64,
+    /// The records that are kept from reads for later deliveries.
+    pub kept_bytes: u64,
     /// The gaps between the records that were never delivered.
     pub gap_bytes: u64,
     /// Whether the topic reads keys that no consumer has asked for.
@@ -100,7 +117,7 @@ pub struct DeliveryUsage {
     pub total_bytes: u64,
     /// The account of the indexes.
     pub index_bytes: u64,
-    /// The part of that which belongs to fair and replacing topics.
+    /// The part of that which is read ahead: by fair and replacing topics, or as kept records.
     pub read_ahead_bytes: u64,
     /// The account of the gaps.
     pub gap_bytes: u64,
@@ -204,10 +221,12 @@ impl DeliveryBudget {
         let paid_bytes = reserved_bytes + key_overdraft_bytes;
         let index_bytes = table.index_bytes.saturating_sub(paid_bytes);
 
+        let read_ahead_bytes = if table.reads_ahead { index_bytes } else { 0 };
+        let account_bytes = index_bytes + table.kept_bytes;
         let usage = DeliveryUsage {
-            total_bytes: table.job_bytes + paid_bytes + index_bytes + table.gap_bytes,
-            index_bytes,
-            read_ahead_bytes: if table.reads_ahead { index_bytes } else { 0 },
+            total_bytes: table.job_bytes + paid_bytes + account_bytes + table.gap_bytes,
+            index_bytes: account_bytes,
+            read_ahead_bytes: read_ahead_bytes + table.kept_bytes,
             gap_bytes: table.gap_bytes,
             overdraft_bytes: job_overdraft_bytes + key_overdraft_bytes,
         };
@@ -322,7 +341,7 @@ impl DeliveryBudget {
         }
     }
 
-    /// How much more a fair topic may keep of the records that it reads, for later turns.
+    /// How much more a partition may keep of the records that it reads, for later deliveries.
     pub fn free_bytes_for_kept_records(&self, own: &DeliveryCharge) -> u64 {
         if self.allowance(own).index_room != IndexRoom::Ample {
             return 0;
@@ -357,7 +376,7 @@ impl DeliveryBudget {
         }
     }
 
-    /// Whether an index may grow while those of fair and replacing topics stay within `percent`.
+    /// Whether an index may grow while all that is read ahead stays within `percent`.
     const fn ahead_fits(&self, own: &DeliveryCharge, percent: u64) -> bool {
         let used_bytes = self.used.read_ahead_bytes;
         self.index_fits(percent, used_bytes, own.usage.read_ahead_bytes)

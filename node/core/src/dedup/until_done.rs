@@ -179,7 +179,7 @@ mod tests {
                 Some(how) => leases
                     .settle(Offset(0), lease.nonce, how, MonoMs(1))
                     .unwrap(),
-                None => assert_eq!(leases.expire(MonoMs(10)), 1),
+                None => assert_eq!(leases.expire(MonoMs(10)).lease_count, 1),
             }
             assert_eq!(
                 [produce(1, &leases), produce(2, &leases)],

@@ -40,8 +40,9 @@ impl LeaseTable {
         }
     }
 
-    /// A rate's starts would bunch, a key's next record would wait for another key's job, and a
-    /// low `max_leases` or a key's bound is meant to count running jobs.
+    /// How many more records may wait in workers for a free slot. Some topics allow none. With a
+    /// rate, such jobs would start in bursts. With an order, a key would wait for another key's
+    /// job. And a low `max_leases` or a key's bound is meant to count running jobs.
     fn room_ahead(&self) -> usize {
         let policy = self.policy();
         let max_leases = policy.max_leases as usize;

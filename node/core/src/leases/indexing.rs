@@ -10,6 +10,16 @@ use super::{ClockSnapshot, Job, KeySummary, LeaseTable, OffsetRange, Queue};
 use crate::ids::{MonoMs, Offset};
 
 impl LeaseTable {
+    /// Whether the next delivery depends on the keys of the waiting records.
+    pub fn needs_keys(&self) -> bool {
+        self.order.index().is_some()
+    }
+
+    /// Whether the owner reads the keys of all records, also when no consumer asks for them.
+    pub fn indexes_whole_log(&self) -> bool {
+        self.limits.policy.replaces || self.order.takes_turns()
+    }
+
     /// The offset from which the log is to be read and [indexed](Self::index_record), so that
     /// `wanted` records can be taken.
     pub fn next_key_index_offset(&self, hwm: Offset, wanted: usize) -> Option<Offset> {

@@ -287,13 +287,23 @@ impl Jobs {
         self.unseen.offsets_down_from(below)
     }
 
-    pub(super) fn fresh_count_within(&self, range: OffsetRange) -> u64 {
+    pub(super) fn fresh_ranges_within(
+        &self,
+        range: OffsetRange,
+    ) -> impl Iterator<Item = OffsetRange> {
         let fresh = self.unseen.ranges_from(range.from);
-        let within = fresh.take_while(|fresh| fresh.from < range.to);
-        within.map(|it| it.cut_at(range.to).records()).sum()
+        let within = fresh.take_while(move |fresh| fresh.from < range.to);
+        within.map(move |fresh| fresh.cut_at(range.to))
     }
 
-    /// The fresh records below `end`, less those from there on that are not. The cost is constant.
+    pub(super) fn fresh_count_within(&self, range: OffsetRange) -> u64 {
+        self.fresh_ranges_within(range)
+            .map(OffsetRange::records)
+            .sum()
+    }
+
+    /// The number of fresh records below `end`, at a constant cost. It takes all offsets from `end`
+    /// on for fresh, so it is too low by those of them that have a job or are done.
     pub(super) fn fresh_count_before(&self, end: Offset) -> u64 {
         self.unseen.offset_count().saturating_sub(END.0 - end.0)
     }

@@ -3,7 +3,7 @@
 //! Each order has its own data and file, and answers the questions of [`Order`]. One that has to
 //! know the records' keys also answers those of [`KeyIndex`]. A further order needs such a file, a
 //! variant of [`DeliveryOrder`], and the setting that chooses it. The table never asks which it is.
-//! The owner reads keys for an order only if [`DeliveryPolicy::needs_keys`] says so.
+//! A move brings keys for an order only if [`DeliveryPolicy::needs_keys`] says so.
 //!
 //! Invariants: an order hears of each change of a job that it has not made itself; its data is
 //! neither saved nor moved, so losing it loses no job.
@@ -103,9 +103,9 @@ pub(super) trait Order {
     /// At most `max` consecutive fresh records that go out together, after those jobs.
     fn next_fresh(&self, table: View, hwm: Offset, max: u64) -> Option<OffsetRange>;
 
-    /// Whether it keeps retries from starving new jobs, so that the table
-    /// [need not](super::retry_priority).
-    fn limits_retries(&self) -> bool {
+    /// Whether its keys take turns. It then makes [offers](KeyIndex::offer), and keeps retries from
+    /// starving new jobs, so that the table [need not](super::retry_priority).
+    fn takes_turns(&self) -> bool {
         false
     }
 
@@ -114,14 +114,9 @@ pub(super) trait Order {
         OffsetRange::sort_and_merge(ranges);
     }
 
-    /// The records of a range that are reserved, or about among the next `depth` of their key.
-    fn needed_soon(&self, _: &Jobs, _range: OffsetRange, _depth: usize) -> Vec<Offset> {
+    /// The fresh records of a range that are about among the next `job_count` deliveries.
+    fn fresh_needed_soon(&self, _: &Jobs, _: OffsetRange, _job_count: usize) -> Vec<Offset> {
         Vec::new()
-    }
-
-    /// Whether it names any of those, so that the owner should keep them from its reads.
-    fn looks_ahead(&self) -> bool {
-        false
     }
 
     /// Hears of a change to these records.
@@ -192,8 +187,6 @@ pub struct IndexSize {
     pub entry_count: usize,
     /// The unfinished records whose keys it knows.
     pub record_count: u64,
-    /// The keys that compete for the next delivery.
-    pub ready_key_count: usize,
 }
 
 /// What an order answers that learns the keys of records from the log.

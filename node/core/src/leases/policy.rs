@@ -71,11 +71,6 @@ impl DeliveryPolicy {
         self.ordered || self.takes_turns()
     }
 
-    /// Whether the owner reads the keys of all records, also when no consumer asks for them.
-    pub const fn indexes_whole_log(&self) -> bool {
-        self.replaces || self.takes_turns()
-    }
-
     /// The due time of a record that carries `at`. For a message that was `sent` to a FIFO queue,
     /// the queue's present delay counts instead.
     pub fn due_time(&self, at: Option<WallMs>, sent: Option<WallMs>) -> Option<WallMs> {

@@ -41,6 +41,11 @@ impl LeaseTable {
         }
     }
 
+    /// Whether consumes choose among the topic's partitions by their [offers](Self::offer).
+    pub fn makes_offers(&self) -> bool {
+        self.order.takes_turns()
+    }
+
     /// What a fair topic's partition tells consumes, if it has this readiness.
     pub fn offer(&self, readiness: Readiness, now: MonoMs, hwm: Offset) -> Option<Offer> {
         let is_ready = readiness == Readiness::Ready;

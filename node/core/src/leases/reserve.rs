@@ -162,16 +162,6 @@ impl LeaseTable {
         has_job && self.order.next_job(self.view(), &request).is_none()
     }
 
-    /// The records of a range that are reserved, or about among the next `depth` jobs of their key.
-    pub fn offsets_needed_soon(&self, range: OffsetRange, depth: usize) -> Vec<Offset> {
-        self.order.needed_soon(&self.jobs, range, depth)
-    }
-
-    /// Whether the order of delivery tells [which records are needed](Self::offsets_needed_soon).
-    pub fn looks_ahead(&self) -> bool {
-        self.order.looks_ahead()
-    }
-
     /// Leases a reserved record for `visibility_ms` from `now`.
     ///
     /// Returns `None` if the record must not be delivered after all. It is then no longer reserved.

@@ -20,7 +20,7 @@ impl LeaseTable {
 
         // A due job that was never delivered is not a retry, so it does not have to yield.
         let may_overtake = self.retries_in_row < table.limits.retries_in_row_max();
-        if !next.was_delivered() || may_overtake || self.order.limits_retries() {
+        if !next.was_delivered() || may_overtake || self.order.takes_turns() {
             return Some(next);
         }
 
@@ -31,7 +31,7 @@ impl LeaseTable {
     /// Only retries that keep a new job waiting are counted. Otherwise a job that has just arrived
     /// would overtake retries without having waited at all.
     pub(super) fn count_retry(&mut self, job: &Job, limits: &Limits, request: &ReserveRequest) {
-        if self.order.limits_retries() {
+        if self.order.takes_turns() {
             return;
         }
 

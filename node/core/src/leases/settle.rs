@@ -94,6 +94,15 @@ struct Lease {
     since: MonoMs,
 }
 
+/// What [`LeaseTable::expire`] has done.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Expiry {
+    /// The leases that have run out.
+    pub lease_count: u64,
+    /// It can be true without any of those, since the call also ends jobs that are replaced.
+    pub has_changed: bool,
+}
+
 impl LeaseTable {
     /// Whether this table knows the current state of the record's lease. If not, the caller must
     /// wait for the handover or, if the table is closed, ask the next owner.
@@ -240,14 +249,14 @@ impl LeaseTable {
     }
 
     /// Ends the leases whose time is over, and returns their number.
-    pub fn expire(&mut self, now: MonoMs) -> usize {
+    pub fn expire(&mut self, now: MonoMs) -> Expiry {
         // While the partition changes owners, the other node may have accepted an extend or an ack
         // for a lease that looks overdue here.
         if !self.limits.is_authoritative() {
-            return 0;
+            return Expiry::default();
         }
 
-        let mut expired = 0;
+        let mut lease_count = 0;
         while let Some(&(expires_at, offset)) = self.jobs.expiries().first()
             && expires_at <= now
         {
@@ -255,11 +264,14 @@ impl LeaseTable {
             self.jobs.notes.forget_failure(&mut job);
             self.retry_unsettled(job);
             self.jobs.mark_changed(offset);
-            expired += 1;
+            lease_count += 1;
         }
 
-        self.replace_jobs(now);
-        expired
+        let has_replaced = self.replace_jobs(now);
+        Expiry {
+            lease_count,
+            has_changed: lease_count > 0 || has_replaced,
+        }
     }
 
     /// Schedules the retry of a job whose lease ended at `job.due` without word from its consumer.

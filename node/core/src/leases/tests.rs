@@ -18,6 +18,7 @@ mod invariants;
 mod key_commands;
 mod keyed_log;
 mod keys;
+mod lookahead;
 mod model;
 mod orders;
 mod prepared_keys;
@@ -179,7 +180,7 @@ fn a_lease_counts_past_its_end_until_its_record_is_given_to_another() {
     let mut t = table();
     let (offset, first) = deliver(&mut t, 0, 1, 1)[0];
     assert_eq!(t.next_due_time(), Some(MonoMs(VISIBLE)));
-    assert_eq!(t.expire(MonoMs(120)), 1);
+    assert_eq!(t.expire(MonoMs(120)).lease_count, 1);
     t.settle(offset, first.nonce, extend(30), MonoMs(120))
         .unwrap();
     assert!(deliver(&mut t, 149, 1, 1).is_empty());

@@ -81,6 +81,13 @@ impl WaitingJobs {
         Some(&mut chunk.jobs[at.ok()?])
     }
 
+    /// About every `step`th job, at most one of each chunk, and at least one unless it is empty.
+    pub(super) fn sample(&self, step: usize) -> impl Iterator<Item = &Job> {
+        let chunk_step = (step * self.chunks.len() / self.len.max(1)).max(1);
+        let chunks = self.chunks.values().step_by(chunk_step);
+        chunks.map(|Chunk { jobs, .. }| &jobs[jobs.len() / 2])
+    }
+
     /// The jobs at and above `at`, in offset order.
     pub(super) fn iter_from_offset(&self, at: Offset) -> impl Iterator<Item = &Job> {
         let chunks = self.chunks.range(self.key_of(at)..);
@@ -215,8 +222,28 @@ impl WaitingJobs {
     }
 
     pub(super) fn remove(&mut self, offset: Offset) -> Option<Job> {
-        let job = *self.get(offset)?;
-        self.remove_range(OffsetRange::single_offset(offset));
+        let (&key, chunk) = self.chunks.range_mut(..=offset).next_back()?;
+        let at = chunk.jobs.binary_search_by_key(&offset, |job| job.offset);
+        let at = at.ok()?;
+        let job = chunk.jobs[at];
+
+        // Most jobs change neither the chunk's last due time nor its memory.
+        let keeps_last_due = job.due < chunk.last_due || chunk.first_due == chunk.last_due;
+        if !keeps_last_due || chunk.jobs.len() <= CHUNK_MIN || is_oversized(&chunk.jobs) {
+            self.remove_range(OffsetRange::single_offset(offset));
+            return Some(job);
+        }
+
+        chunk.jobs.remove(at);
+        self.len -= 1;
+
+        let first_due = chunk.jobs.iter().map(|job| job.due).min();
+        let first_due = first_due.expect("the chunk has further jobs");
+        if first_due != chunk.first_due {
+            self.by_due.remove(&(chunk.first_due, key));
+            self.by_due.insert((first_due, key));
+            chunk.first_due = first_due;
+        }
         Some(job)
     }
 
@@ -314,7 +341,7 @@ impl WaitingJobs {
             let upper_half = jobs.split_off(jobs.len() / 2);
             self.put_chunk(upper_half[0].offset, upper_half);
         }
-        if jobs.capacity() > jobs.len() + jobs.len() / 8 + GROWTH {
+        if is_oversized(&jobs) {
             jobs.shrink_to_fit();
         }
 
@@ -342,6 +369,10 @@ impl WaitingJobs {
             .map(|chunk| chunk.jobs.capacity() * size_of::<Job>() + entries)
             .sum()
     }
+}
+
+const fn is_oversized(jobs: &Vec<Job>) -> bool {
+    jobs.capacity() > jobs.len() + jobs.len() / 8 + GROWTH
 }
 
 fn insert_sorted(jobs: &mut Vec<Job>, job: Job) {

@@ -273,16 +273,18 @@ impl Partition {
     /// read so far are returned too.
     async fn read_exhausted(
         &self,
-        runs: Vec<OffsetRange>,
+        mut runs: Vec<OffsetRange>,
     ) -> (Vec<(Offset, Record)>, Result<(), Obstacle>) {
         let change = self.change_leases();
+        let now = mono_ms();
         let mut letters = Vec::new();
         let mut bytes = 0;
 
-        for OffsetRange { mut from, to } in runs {
+        for index in 0..runs.len() {
+            let OffsetRange { mut from, to } = runs[index];
             while from < to && bytes < LOG_SCAN_BATCH_BYTES {
-                let count = (to.0 - from.0) as usize;
-                let read = self.read_for_delivery(from, count, LOG_SCAN_BATCH_BYTES - bytes);
+                runs[index].from = from;
+                let read = self.read_reserved(&runs[index..], LOG_SCAN_BATCH_BYTES - bytes, now);
                 let batch = match read.await {
                     Ok(batch) if batch.next > from => batch,
                     Ok(_) => {

@@ -160,7 +160,6 @@ impl Partition {
         self.expire_leases(now);
         self.check_lease_table_limits();
 
-        let looks_ahead = self.leases.borrow().looks_ahead();
         let change = &self.change_leases();
         let mut reserved = ReservedRuns {
             partition: self,
@@ -179,15 +178,8 @@ impl Partition {
                     break;
                 }
 
-                let count = usize::try_from(run.to.0 - run.from.0).unwrap_or(usize::MAX);
                 let bytes_left = request.max_bytes.saturating_sub(bytes).max(1);
-                let read = if !looks_ahead {
-                    self.read_for_delivery(run.from, count, bytes_left).await
-                } else if let Some(batch) = self.delivery.kept.take_front(*run, bytes_left) {
-                    Ok(batch)
-                } else {
-                    Box::pin(self.read_for_turn(runs, bytes_left)).await
-                };
+                let read = self.read_reserved(runs, bytes_left, now).await;
 
                 let run = &mut reserved.runs[index];
                 match read {
@@ -205,10 +197,10 @@ impl Partition {
             }
         }
 
-        let is_full = bytes >= request.max_bytes;
-        let mean_bytes = bytes.checked_div(taken.delivered.len());
-        self.delivery
-            .note_record_bytes(mean_bytes.filter(|_| is_full));
+        if let Some(mean_bytes) = bytes.checked_div(taken.delivered.len()) {
+            let is_full = bytes >= request.max_bytes;
+            self.delivery.note_answer(mean_bytes, is_full);
+        }
         taken
     }
 
@@ -221,7 +213,7 @@ impl Partition {
         now: MonoMs,
         hwm: Offset,
     ) -> Vec<OffsetRange> {
-        let fitting = self.delivery.records_fitting_in(request.max_bytes);
+        let fitting = self.records_fitting_in(request.max_bytes);
         let mut wanted = ReserveRequest {
             now,
             hwm,

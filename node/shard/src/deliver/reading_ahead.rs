@@ -30,10 +30,9 @@ impl Partition {
     pub(crate) fn start_lease_table_indexing(self: &Rc<Self>) {
         let table = self.leases.borrow();
         // Otherwise the time until a new owner is ready would depend on when consumers come.
-        let policy = table.policy();
-        let has_moved_in = policy.needs_keys() && self.takeover.follows_move();
+        let has_moved_in = table.needs_keys() && self.takeover.follows_move();
         let is_needed = has_moved_in
-            || policy.replaces
+            || table.policy().replaces
             || table.due_time_review_offset().is_some()
             || table.has_unindexed_job();
         drop(table);
@@ -47,7 +46,7 @@ impl Partition {
 
     /// Starts the task that indexes new records, if the topic is fair or replaces jobs.
     pub(crate) fn follow_log(self: &Rc<Self>) {
-        let is_needed = self.leases.borrow().policy().indexes_whole_log();
+        let is_needed = self.leases.borrow().indexes_whole_log();
         if is_needed && self.delivery.begin_following_log() {
             task::spawn(
                 "indexing new records",
@@ -134,8 +133,7 @@ impl Partition {
     /// Indexes more keys below `end`, if the lease table needs them to deliver `wanted` records,
     /// and lets it act on them. Returns whether that made progress.
     pub(super) async fn index_keys(&self, end: Offset, wanted: usize) -> bool {
-        let policy = self.leases.borrow().policy();
-        if !policy.needs_keys() {
+        if !self.leases.borrow().needs_keys() {
             return false;
         }
 

@@ -97,14 +97,12 @@ impl Partition {
     pub(crate) fn expire_leases(&self, now: MonoMs) {
         self.extend_leases_after_stall(now);
         let change = self.change_leases();
-        let replaced_before = change.table().replaced_count();
-        let expired = change.table().expire(now);
-        if expired > 0 {
-            self.ctx.metrics.expired_leases.inc_by(expired as u64);
-            self.count_failures(expired as u64);
+        let expiry = change.table().expire(now);
+        if expiry.lease_count > 0 {
+            self.ctx.metrics.expired_leases.inc_by(expiry.lease_count);
+            self.count_failures(expiry.lease_count);
         }
-        let has_replaced = change.table().replaced_count() > replaced_before;
-        change.end(expired > 0 || has_replaced);
+        change.end(expiry.has_changed);
     }
 }
 

@@ -8,6 +8,7 @@ use super::read_failures::LogReadFailures;
 use crate::limits::SPARE_RESERVATIONS;
 use narad_base::clock::mono_ms;
 use narad_core::ids::{Offset, WallMs};
+use narad_storage::limits::PAGE_BYTES;
 use narad_wire::error::WireFault;
 use std::cell::{Cell, Ref, RefCell};
 use std::rc::Rc;
@@ -31,7 +32,7 @@ pub(crate) struct Delivery {
     read_failures: RefCell<LogReadFailures>,
     /// Nacks, rejects and expired leases since the partition was opened.
     failures: Cell<u64>,
-    /// The mean size of the records last leased, if they reached their request's limit of bytes.
+    /// The mean size of the records last leased, or 0 if they left room in their answer.
     record_bytes: Cell<Option<usize>>,
 }
 
@@ -41,6 +42,25 @@ impl Partition {
         for counter in [&self.delivery.failures, &self.signals.flow.failures] {
             counter.update(|sum| sum + count);
         }
+    }
+
+    /// How many records are worth reserving for an answer of this size. If the next ones are much
+    /// smaller than the last, one answer is short, and the one after it is full again.
+    pub(crate) fn records_fitting_in(&self, max_bytes: usize) -> usize {
+        let record_bytes = self.delivery.record_bytes.get();
+        let record_bytes = record_bytes.unwrap_or_else(|| self.least_mean_record_bytes());
+
+        let fitting = max_bytes.checked_div(record_bytes);
+        fitting.map_or(usize::MAX, |count| {
+            count.saturating_add(count / 4 + SPARE_RESERVATIONS)
+        })
+    }
+
+    /// The mean size of the log's records, less the page that each may have as padding.
+    fn least_mean_record_bytes(&self) -> usize {
+        let stats = self.log.stats();
+        let stored_bytes = stats.bytes / stats.records.max(1);
+        usize::try_from(stored_bytes.saturating_sub(PAGE_BYTES)).unwrap_or(usize::MAX)
     }
 
     /// Brings the metric up to the lease table's count.
@@ -66,17 +86,10 @@ impl Delivery {
         self.leasing.lock().await
     }
 
-    pub(crate) fn note_record_bytes(&self, mean_bytes: Option<usize>) {
-        self.record_bytes.set(mean_bytes);
-    }
-
-    /// How many records are worth reserving for an answer of this size. If the next ones are much
-    /// smaller than the last, one answer is short, and the one after it is full again.
-    pub(crate) fn records_fitting_in(&self, max_bytes: usize) -> usize {
-        let fitting = max_bytes.checked_div(self.record_bytes.get().unwrap_or(0));
-        fitting.map_or(usize::MAX, |count| {
-            count.saturating_add(count / 4 + SPARE_RESERVATIONS)
-        })
+    /// Notes the mean size of an answer's records, and whether they reached its limit of bytes.
+    pub(crate) fn note_answer(&self, mean_bytes: usize, is_full: bool) {
+        self.record_bytes
+            .set(Some(if is_full { mean_bytes } else { 0 }));
     }
 
     pub(super) fn is_locked(&self) -> bool {

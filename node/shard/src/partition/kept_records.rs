@@ -1,4 +1,4 @@
-//! The records that a fair topic has read for later turns. `turn_reads` decides which those are.
+//! The records that were read for later deliveries. `scattered_reads` decides which those are.
 //!
 //! Invariants: this only saves reads, since a stored record never changes. All memory that the
 //! records keep alive is counted, towards the share of the key indexes.
@@ -24,6 +24,8 @@ struct Window {
     /// Whether each record has memory of its own, which is freed when it is taken.
     has_copies: bool,
     bytes: u64,
+    /// It was read, or has given a record, since the last look for idle windows.
+    is_in_use: bool,
 }
 
 fn copy_bytes(record: &StoredRecord) -> u64 {
@@ -60,6 +62,7 @@ impl Window {
             slots,
             has_copies,
             bytes: WINDOW_BYTES + slot_bytes + record_bytes,
+            is_in_use: true,
         }
     }
 
@@ -76,6 +79,7 @@ impl Window {
     fn take(&mut self, offset: Offset) -> Option<StoredRecord> {
         let index = self.index_of(offset)?;
         let record = self.slots[index].1.take()?;
+        self.is_in_use = true;
 
         while self.slots.front().is_some_and(|(_, left)| left.is_none()) {
             self.slots.pop_front();
@@ -151,6 +155,10 @@ impl KeptRecords {
 
     /// Takes the kept records with which a range begins, as a read would return them.
     pub(crate) fn take_front(&self, range: OffsetRange, max_bytes: usize) -> Option<ReadBatch> {
+        if self.bytes.get() == 0 {
+            return None;
+        }
+
         let mut batch = ReadBatch::default();
         let mut bytes = 0;
 
@@ -179,10 +187,18 @@ impl KeptRecords {
         window.slots.front().map(|(offset, _)| *offset)
     }
 
-    /// Drops the first records while they are done, and all if the topic is no longer fair.
+    /// Drops the windows that have not been used since the last call.
+    pub(super) fn drop_idle(&self) {
+        let mut windows = self.windows.borrow_mut();
+        windows.retain(|_, window| std::mem::take(&mut window.is_in_use));
+        self.bytes
+            .set(windows.values().map(|window| window.bytes).sum());
+    }
+
+    /// Drops the first records while they are done.
     pub(crate) fn drop_unwanted(&self, table: &LeaseTable) {
         while let Some(first) = self.first_offset()
-            && (!table.looks_ahead() || table.is_done(first))
+            && table.is_done(first)
         {
             let taken = self.take(first);
             assert!(taken.is_some(), "a window begins with a record");
@@ -234,6 +250,20 @@ mod tests {
 
         assert!(kept.memory_bytes() < 15_000);
         assert!(kept.take(Offset(150)).unwrap().retained_bytes() < 1_500);
+    }
+
+    #[test]
+    fn records_go_once_none_of_their_read_has_left_for_a_whole_interval() {
+        let kept = KeptRecords::default();
+        keep(&kept, 10);
+        kept.drop_idle();
+        kept.take(Offset(100));
+
+        kept.drop_idle();
+        assert!(kept.contains(Offset(110)));
+
+        kept.drop_idle();
+        assert_eq!(kept.memory_bytes(), 0);
     }
 
     #[test]

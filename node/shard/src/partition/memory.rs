@@ -106,7 +106,7 @@ impl Partition {
 
         let mut memory = table.memory();
         memory.job_bytes += self.dedup.memory_bytes();
-        memory.index_bytes += self.delivery.kept.memory_bytes();
+        memory.kept_bytes = self.delivery.kept.memory_bytes();
         memory.is_arriving = self.takeover.is_running();
         self.memory.charge(memory);
     }

@@ -59,7 +59,7 @@ impl Partition {
 
     fn publish_offer(&self, readiness: Readiness) {
         let table = self.leases.borrow();
-        if table.policy().takes_turns() && readiness != Readiness::Empty {
+        if table.makes_offers() && readiness != Readiness::Empty {
             let offer = table.offer(readiness, mono_ms(), self.log.hwm());
             self.mark.list_offer(offer);
         } else {

@@ -279,7 +279,7 @@ impl Shard {
         }
 
         let plan = planner.plan(&segments, initial_conditions);
-        let is_ordered = partition.leases.borrow().policy().ordered;
+        let is_ordered = partition.leases.borrow().is_sequential();
         let steps = match is_ordered {
             true => {
                 partition

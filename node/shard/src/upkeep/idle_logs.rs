@@ -22,6 +22,8 @@ pub(crate) async fn release_idle_log_resources(shard: Rc<Shard>) {
         sleep_ms(IDLE_LOG_CHECK_MS / sweep_speedup()).await;
         let mut now = BTreeMap::new();
         for partition in shard.all_open_partitions() {
+            partition.drop_idle_kept_records();
+
             let log = &partition.log;
             if !log.holds_resources() {
                 continue;

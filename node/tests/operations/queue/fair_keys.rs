@@ -9,7 +9,7 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 
 /// The bytes that a node's process has read from its disk.
-fn read_bytes(node: &Node) -> u64 {
+pub(super) fn read_bytes(node: &Node) -> u64 {
     let figures = std::fs::read_to_string(format!("/proc/{}/io", node.pid())).unwrap();
     let bytes = figures
         .lines()

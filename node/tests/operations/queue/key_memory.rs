@@ -6,7 +6,7 @@ use crate::support::{Cluster, Node, started, wait_for, wait_settled};
 use crate::{run, says};
 use std::ops::Range;
 
-const DELIVERY_USED: &str = r#"narad_memory_used_bytes{share="delivery"}"#;
+pub(super) const DELIVERY_USED: &str = r#"narad_memory_used_bytes{share="delivery"}"#;
 const DELIVERY_LIMIT: &str = r#"narad_memory_limit_bytes{share="delivery"}"#;
 
 /// A node with `t`, and with a plain topic that already holds an id.

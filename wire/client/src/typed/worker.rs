@@ -103,7 +103,8 @@ impl<T> Worker<T> {
         self
     }
 
-    /// Ends the worker when no handler runs and no job has been due for a second.
+    /// Ends the worker when all jobs are finished, or when no handler runs and no job has been due
+    /// for a second.
     ///
     /// ```no_run
     /// # async fn example(mails: narad_client::Queue<String>) -> anyhow::Result<()> {

@@ -55,9 +55,10 @@ pub struct WorkerOptions {
     pub grace: Duration,
     /// The worker exits after this many deliveries, whether they succeed or fail.
     pub count: Option<u64>,
-    /// Ends when no handler runs and no record has been due for a second. Due records that wait for
-    /// other consumers' jobs are waited for. A pause is an error, and so is any other obstacle or
-    /// outage that outlasts the client's deadline, such as jobs that are postponed again and again.
+    /// Ends when all records are finished, or when no handler runs and no record has been due for a
+    /// second. Due records that wait for other consumers' jobs are waited for. A pause is an error,
+    /// and so is any other obstacle or outage that outlasts the client's deadline, such as jobs
+    /// that are postponed again and again.
     pub until_empty: bool,
     /// A handler that runs longer is dropped, and its record is retried with that reason. If
     /// handlers that cannot be stopped keep all slots for ten limits, or a minute at most, the
@@ -336,6 +337,7 @@ impl<R: Runtime> Worker<R> {
         let mut schedule = topics::TopicPollScheduler::new(&topics);
         let max_jobs = self.options.count.unwrap_or(u64::MAX);
         let mut stall_timer = empty_check::BlockedRecordsTimer::default();
+        let mut poll_wait = empty_check::PollWait::new(self.options.until_empty);
 
         while arrivals.count < max_jobs {
             until(self.when_free(), self.reached(Phase::Stopping)).await;
@@ -351,15 +353,23 @@ impl<R: Runtime> Worker<R> {
                 stall_timer.resume();
             }
 
-            let polling = self.poll_for_records(slots, jobs_left, &mut schedule);
+            let wait_ms = poll_wait.next_ms(may_end);
+            let polling = self.poll_for_records(slots, jobs_left, wait_ms, &mut schedule);
             match until(polling, self.last_call()).await {
                 None => break,
                 Some(Ok(Some(batch))) => {
                     stall_timer.pause();
+                    poll_wait.note_arrival();
                     self.start(batch, slots, &mut arrivals).await;
                 }
                 // This poll did not wait for records, so it says little; poll again at once.
                 Some(Ok(None)) if !may_wait => {}
+                Some(Ok(None)) if may_end && wait_ms < limits::WORKER_WAIT_MS => {
+                    if self.topics_are_drained().await {
+                        break;
+                    }
+                    poll_wait.note_doubt();
+                }
                 Some(Ok(None)) => {
                     if may_end {
                         let check = until(
@@ -372,7 +382,9 @@ impl<R: Runtime> Worker<R> {
                         }
                     }
                     // A node that answers an empty poll at once must not be asked in a tight loop.
-                    self.sleep(limits::CLIENT_PAUSE_MS).await;
+                    let has_ended_last_job = self
+                        .when_held(|held| self.options.until_empty && !may_end && held.is_empty());
+                    until(self.sleep(limits::CLIENT_PAUSE_MS), has_ended_last_job).await;
                 }
                 Some(Err(error)) if may_end || !polls::is_temporary_outage(&error) => {
                     return Err(error);

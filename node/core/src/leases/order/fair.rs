@@ -56,20 +56,15 @@ impl Order for FairOrder {
     }
 
     /// Retries overtake only the jobs of their own key, and each line counts that itself.
-    fn limits_retries(&self) -> bool {
+    fn takes_turns(&self) -> bool {
         true
     }
 
     fn arrange(&self, _: &mut Vec<OffsetRange>) {}
 
-    fn needed_soon(&self, jobs: &Jobs, range: OffsetRange, depth: usize) -> Vec<Offset> {
-        let soon = self.queue.soon_within(range, depth);
-        let needed = soon.filter(|(at, stage)| *stage != Stage::Held || !jobs.is_leased(*at));
-        needed.map(|(offset, _)| offset).collect()
-    }
-
-    fn looks_ahead(&self) -> bool {
-        true
+    fn fresh_needed_soon(&self, _: &Jobs, range: OffsetRange, job_count: usize) -> Vec<Offset> {
+        let turns = job_count / self.queue.ready_key_count().max(1);
+        self.queue.fresh_within_turns(range, turns).collect()
     }
 
     fn note(&mut self, range: OffsetRange, change: Change) {

@@ -29,6 +29,8 @@ use replace::VersionIndex;
 /// The most records that scheduling one delayed record may draw into the key index: a few reads,
 /// and less than 1 MiB.
 const UNREAD_MAX: u64 = 4_096;
+/// The keys that are searched for each read, to leave out their distant jobs: a few microseconds.
+const LARGE_KEYS_MAX: usize = 16;
 
 /// The indexed records of one key.
 #[derive(Clone, Debug, Hash)]
@@ -105,6 +107,27 @@ impl Order for KeyedOrder {
             .take_while(|(n, offset)| from.plus(*n) == **offset);
         let to = from.plus(consecutive.count() as u64);
         (from < to).then_some(OffsetRange { from, to })
+    }
+
+    /// The lowest heads go first, so the records near a reserved one follow soon. That fails for a
+    /// key whose jobs outnumber the others' or are stuck, so the largest keys get only a share.
+    fn fresh_needed_soon(&self, jobs: &Jobs, range: OffsetRange, job_count: usize) -> Vec<Offset> {
+        let share = job_count / self.queues.len().clamp(1, LARGE_KEYS_MAX);
+
+        let mut distant = Vec::<Offset>::new();
+        for key in self.sizes.largest_first().take(LARGE_KEYS_MAX) {
+            let behind = &self.queues[&key].behind;
+            let first = behind.partition_point(|offset| *offset < range.from);
+            let end = behind.partition_point(|offset| *offset < range.to);
+            distant.extend(behind.range(share.clamp(first, end)..end));
+        }
+        distant.sort_unstable();
+
+        let fresh = jobs
+            .fresh_ranges_within(range)
+            .flat_map(OffsetRange::offsets);
+        let near = fresh.filter(|offset| distant.binary_search(offset).is_err());
+        near.take(job_count).collect()
     }
 
     fn note(&mut self, range: OffsetRange, change: Change) {

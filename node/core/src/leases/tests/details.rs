@@ -32,7 +32,7 @@ fn a_detail_lasts_until_the_next_delivery_that_was_read() {
         assert_eq!(t.failure_detail(offset), None);
         match how {
             Some(how) => t.settle(offset, grant.nonce, how, MonoMs(5)).unwrap(),
-            None => assert_eq!(t.expire(MonoMs(5 + VISIBLE)), 1),
+            None => assert_eq!(t.expire(MonoMs(5 + VISIBLE)).lease_count, 1),
         }
         assert_eq!(t.failure_detail(offset).is_some(), is_kept, "{how:?}");
 

@@ -135,7 +135,8 @@ fn only_the_next_jobs_of_each_key_are_needed_soon() {
     (0..50).for_each(|number| _ = log.append(B + number % 2, None, false));
     assert_eq!(log.take(1), [0]);
 
-    let needed = log.table.offsets_needed_soon(run(0, 100), 2);
+    let two_turns = log.table.horizon(2 * 3, MonoMs(log.now_ms));
+    let needed = log.table.offsets_needed_soon(run(0, 100), two_turns);
 
     assert_eq!(needed, [1, 2, 50, 51, 52, 53].map(Offset));
 }

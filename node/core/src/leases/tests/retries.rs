@@ -106,7 +106,7 @@ fn a_backoff_is_for_expiries_and_nacks_without_a_delay_but_not_for_the_last() {
         let (offset, grant) = deliver(&mut t, now, 1, 1)[0];
         match how {
             Some(how) => t.settle(offset, grant.nonce, how, MonoMs(now)).unwrap(),
-            None => assert_eq!(t.expire(MonoMs(now + 500)), 1),
+            None => assert_eq!(t.expire(MonoMs(now + 500)).lease_count, 1),
         }
         now += wait_ms;
         assert_eq!(t.next_due_time(), Some(MonoMs(now)), "{how:?}");

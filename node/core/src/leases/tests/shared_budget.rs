@@ -150,7 +150,7 @@ impl Node {
     }
 
     fn follow_log(&mut self, at: usize) {
-        while self.logs[at].table.policy().indexes_whole_log() && self.index(at, 0) {}
+        while self.logs[at].table.indexes_whole_log() && self.index(at, 0) {}
         self.charge(at);
     }
 

@@ -4,7 +4,9 @@
 //! due.
 
 use super::{JobId, Source, Worker};
+use crate::client::is_drained;
 use crate::error::{ErrorCode, WireError, WireFault};
+use crate::limits::WORKER_WAIT_MS;
 use crate::runtime::Runtime;
 use crate::view::{Block, PartitionView, TopicView};
 use narad_core::ids::{Offset, PartitionIndex};
@@ -74,6 +76,48 @@ fn not_empty(name: &str, why: &str) -> WireFault {
     WireFault::new(ErrorCode::Unavailable, message).hint(format!(
         "narad topic describe {name} shows what is left; run the worker again later"
     ))
+}
+
+/// Decides how long a poll waits. A worker cannot exit during one, so it waits only briefly while
+/// its last jobs may be about to end.
+pub(super) struct PollWait {
+    until_empty: bool,
+    last_arrival: Instant,
+    /// Since then, the topics' counts have failed to show that nothing more can come.
+    is_in_doubt: bool,
+}
+
+impl PollWait {
+    pub(super) fn new(until_empty: bool) -> Self {
+        Self {
+            until_empty,
+            last_arrival: Instant::now(),
+            is_in_doubt: false,
+        }
+    }
+
+    /// Beside running jobs, the waits grow with their age. So they add at most a quarter to it.
+    pub(super) fn next_ms(&self, may_end: bool) -> u32 {
+        if !self.until_empty || self.is_in_doubt {
+            return WORKER_WAIT_MS;
+        }
+        if may_end {
+            return 1;
+        }
+
+        let quarter_ms = self.last_arrival.elapsed().as_millis() / 4;
+        quarter_ms.clamp(1, WORKER_WAIT_MS.into()) as u32
+    }
+
+    pub(super) fn note_arrival(&mut self) {
+        if self.until_empty {
+            *self = Self::new(true);
+        }
+    }
+
+    pub(super) const fn note_doubt(&mut self) {
+        self.is_in_doubt = true;
+    }
 }
 
 /// Tracks how long the worker has been idle although due records may remain. A delivery alone is no
@@ -167,6 +211,17 @@ impl<R: Runtime> Worker<R> {
             let name = &self.sources[id.source].topic;
             self.stop_with(not_empty(name, "its jobs are postponed again and again"));
         }
+    }
+
+    /// Whether the worker can exit without waiting for further records.
+    pub(super) async fn topics_are_drained(&self) -> bool {
+        self.wait_for_long_polls().await;
+        for source in &self.sources {
+            if !is_drained(&self.client, &source.topic, 0).await {
+                return false;
+            }
+        }
+        true
     }
 
     pub(super) async fn topics_are_empty(

@@ -78,11 +78,12 @@ impl<R: Runtime> Source<R> {
 
 impl<R: Runtime> Worker<R> {
     /// Leases records for the free `slots` and for the window, `max_records` at most; `None` if no
-    /// record arrived in time.
+    /// record arrived within `wait_ms`.
     pub(super) async fn poll_for_records(
         &self,
         slots: u64,
         max_records: u64,
+        wait_ms: u32,
         schedule: &mut TopicPollScheduler,
     ) -> Result<Option<LeasedBatch>, WireError> {
         // Look up every topic, which also detects a misspelt one that a busy higher-priority topic
@@ -99,7 +100,7 @@ impl<R: Runtime> Worker<R> {
                 1
             } else {
                 self.acks.disable();
-                limits::WORKER_WAIT_MS
+                wait_ms
             };
             let ahead = self.window_for(source, max_records - slots);
             let leased = self
@@ -124,6 +125,10 @@ impl<R: Runtime> Worker<R> {
         }
 
         self.acks.disable();
+        // Long polls run to their end, so a worker that may soon exit begins none.
+        if wait_ms < limits::WORKER_WAIT_MS {
+            return Ok(None);
+        }
         Ok(self.idle().await)
     }
 

@@ -136,7 +136,6 @@ impl KeyIndex for FairOrder {
         IndexSize {
             entry_count: self.queue.record_count(),
             record_count: self.queue.record_count() as u64,
-            ready_key_count: self.queue.ready_key_count(),
         }
     }
 

@@ -185,19 +185,18 @@ impl FairQueue {
         self.end <= end && self.entries.first_from(end).is_none()
     }
 
-    /// The records of a range that are among the next `depth` of their key, or have a job.
-    pub(super) fn soon_within(
+    /// The fresh records of a range that are among the next `turns` of their key.
+    pub(super) fn fresh_within_turns(
         &self,
         range: OffsetRange,
-        depth: usize,
-    ) -> impl Iterator<Item = (Offset, Stage)> {
-        let is_soon = move |(offset, entry): &(Offset, Entry)| match entry.stage {
-            Stage::Fresh => self.lines[&entry.line].fresh.is_among_first(*offset, depth),
-            Stage::Due | Stage::Returned => depth > 0,
-            Stage::Held => true,
+        turns: usize,
+    ) -> impl Iterator<Item = Offset> {
+        let is_soon = move |(offset, entry): &(Offset, Entry)| {
+            entry.stage == Stage::Fresh
+                && self.lines[&entry.line].fresh.is_among_first(*offset, turns)
         };
         let soon = self.entries.within(range).filter(is_soon);
-        soon.map(|(offset, entry)| (offset, entry.stage))
+        soon.map(|(offset, _)| offset)
     }
 
     /// The next record of the first line that is below the bound. A fresh one lies below `end`.

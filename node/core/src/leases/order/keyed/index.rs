@@ -149,7 +149,6 @@ impl KeyIndex for KeyedOrder {
         IndexSize {
             entry_count: self.heads.len() + self.deliverable.len() + self.queued_count as usize,
             record_count: self.heads.len() as u64 + self.queued_count - self.finished_count,
-            ready_key_count: 0,
         }
     }
 
