@@ -33,7 +33,7 @@ fn produce_delayed(server: &str) {
 fn restart_with_due_jobs(cluster: &mut Cluster, server: &str, jobs: u64) {
     wait_settled(server);
     cluster.nodes[0].restart();
-    wait_appended(server, jobs);
+    wait_appended(server, jobs as usize);
     wait_for("all are due", || {
         (partition(server)["delayed"] == 0).then_some(())
     });
@@ -100,9 +100,7 @@ fn the_kept_jobs_of_a_plain_topic_stay_within_the_budget() {
     run(&server, "consume t --follow --count 1000");
 
     // The delivery state has 17 MiB, of which one partition may keep an eighth.
-    let bytes = cluster.nodes[0]
-        .metric(DELIVERY_USED)
-        .unwrap();
+    let bytes = cluster.nodes[0].metric(DELIVERY_USED).unwrap();
     assert!(bytes < 3 << 20, "{bytes}");
 }
 
