@@ -32,6 +32,7 @@ pub(super) struct RemainingRecordCounts {
     blocked_by: std::collections::BTreeMap<Block, u64>,
     behind_key: u64,
     spent: u64,
+    undispatched: u64,
     paused: bool,
     /// Whether the topic has `key_max_leases`. It is then not ordered, so [`Block::Key`] means that
     /// bound.
@@ -70,6 +71,7 @@ pub(super) async fn fetch_topic_with_stats(
 impl RemainingRecordCounts {
     pub(super) fn of_topic(topic: &TopicView) -> Self {
         let mut sum = Self {
+            undispatched: topic.undispatched,
             paused: topic.settings.paused,
             has_key_bound: topic.settings.key_max_leases > 0,
             blocked_by: topic.blocked_by(),
@@ -170,6 +172,10 @@ impl RemainingRecordCounts {
     /// The lines about a topic's remaining records that [`Self::print_summary`] prints.
     pub(super) fn summary_lines(&self) -> impl Iterator<Item = String> {
         let ready = describe_records(self.ready, "ready");
+        let undispatched = describe_records(
+            self.undispatched,
+            "in an ingress WAL, and in no partition yet; an owner may be away",
+        );
         let unreachable = named(
             &self.unreachable,
             "cannot be reached; records may wait there (narad cluster members)",
@@ -177,6 +183,7 @@ impl RemainingRecordCounts {
         ready
             .into_iter()
             .chain(self.withheld_reasons())
+            .chain(undispatched)
             .chain(unreachable)
     }
 }

@@ -1,7 +1,7 @@
 //! Records without a key reach every node, shard and partition. Those with one go to its owner.
 
 use crate::setup::founding;
-use crate::support::commands::ok;
+use crate::support::commands::{ok, output};
 use crate::support::{PATIENCE, wait_for, wait_settled};
 use nix::sys::signal::Signal;
 use serde_json::Value;
@@ -124,4 +124,21 @@ fn the_records_of_a_dead_owner_reach_an_ingress_wal() {
         totals["records"] == 200 && totals["accepted"] != 0,
         "{totals}"
     );
+}
+
+#[test]
+fn consume_mentions_the_records_that_wait_for_a_dead_owner() {
+    let (mut cluster, server) = founding(3, &[]);
+    // With a bound, no other partition takes a key's records.
+    let create = "topic create t --partitions 6 --key-max-leases 1";
+    ok(&server, &Vec::from_iter(create.split(' ')));
+    cluster.nodes[2].kill();
+    produce_keyed(&server);
+
+    wait_for("they are mentioned", || {
+        let notes = output(&server, &["consume", "t"]).stderr;
+        String::from_utf8_lossy(&notes)
+            .contains("in an ingress WAL")
+            .then_some(())
+    });
 }

@@ -50,7 +50,7 @@ impl LeaseTable {
     }
 
     /// The records of a range that wait within a horizon, in no particular order. They include the
-    /// exhausted ones, which are read for the dead-letter topic.
+    /// exhausted ones, which are read for the dead-letter topic, and the leased ones beside those.
     pub fn offsets_needed_soon(&self, range: OffsetRange, horizon: Horizon) -> Vec<Offset> {
         if horizon.job_count == 0 {
             return Vec::new();
@@ -66,6 +66,13 @@ impl LeaseTable {
             let later = self.jobs[queue].iter_from_offset(range.from);
             let within = later.take_while(|job| job.offset < range.to);
             offsets.extend(within.filter(is_soon).map(|job| job.offset));
+        }
+
+        // Jobs mostly fail together, but are reported one by one. Each would then take a read.
+        if self.jobs[Queue::Exhausted].count_within(range) > 0 {
+            let held = self.jobs.held().range(range.from..range.to);
+            let leased = held.filter(|(_, held)| held.since.is_some());
+            offsets.extend(leased.map(|(offset, _)| *offset));
         }
         offsets
     }

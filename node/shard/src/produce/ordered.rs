@@ -164,7 +164,10 @@ async fn store(
     mut records: Vec<Record>,
 ) -> Vec<ProducedRecordOutcome> {
     let topic = &call.topic;
-    let deadline = mono_ms().plus_ms(ORDERED_PRODUCE_TIMEOUT_MS);
+    // The refusal has to reach a producer that still waits. Records that were stored after it had
+    // given up could land behind the next ones of their key.
+    let patience_ms = call.time_left_ms().map_or(u64::MAX, |left_ms| left_ms / 2);
+    let deadline = mono_ms().plus_ms(ORDERED_PRODUCE_TIMEOUT_MS.min(patience_ms));
     let mut meta = shard.ctx.meta.clone();
 
     loop {

@@ -265,6 +265,22 @@ fn what_would_break_the_order_is_refused_with_its_reason() {
 }
 
 #[test]
+fn a_producer_with_a_short_timeout_is_refused_while_it_still_waits() {
+    let (mut cluster, server) =
+        with_ordered(founders("once-hurried", 3, &["--dead-after-ms=3600000"]));
+    move_to(&server, "n3");
+    cluster.nodes[2].kill();
+
+    // On a busy machine, the refusal can come too late for an attempt.
+    let line = words("produce t --key a --count 1 --size 1 --timeout 1s");
+    wait_for("the outcome is known", || {
+        fails(&server, &line)
+            .contains("is not stored")
+            .then_some(())
+    });
+}
+
+#[test]
 fn a_record_that_is_put_off_is_not_overtaken_within_its_call() {
     let (cluster, server) = crate::queue::retention_clocks::with_clocks("once-put-off", 1);
     run(&server, "topic create keys --partitions 1 --ordered");

@@ -1,7 +1,7 @@
 //! Jobs that leave out of the log's order share their reads.
 
 use super::fair_keys::read_bytes;
-use super::job_control::{post, take, with_settings};
+use super::job_control::{expect, post, take, with_settings};
 use super::key_commands::produce_keyed;
 use super::key_memory::DELIVERY_USED;
 use crate::support::{Cluster, started, wait_for, wait_settled};
@@ -87,6 +87,27 @@ fn an_ordered_backlog_is_read_for_its_keys_and_about_once_more() {
     let times_read = times_read(cluster, &server);
 
     assert!(times_read < 3.0, "{times_read}");
+}
+
+#[test]
+fn jobs_that_fail_one_by_one_share_their_reads_for_the_dead_letter_topic() {
+    let settings = "--max-deliveries 1 --dead-letter dead";
+    let (mut cluster, server) = with_settings("scattered-dead", 1, settings);
+    produce_keyed(&server, "t", (0..500).map(|n| format!("k:{}", payload(n))));
+    restart_with_due_jobs(&mut cluster, &server, 500);
+    let node = &cluster.nodes[0];
+    let leases = Vec::from_iter((0..500).map(|number| take(node, &payload(number), 1)));
+
+    let before_bytes = read_bytes(node);
+    for number in 0..500 {
+        expect(node, &format!("nack?{}", leases[number * 137 % 500]), 204);
+    }
+    wait_for("all are dead letters", || {
+        (partition(&server)["frontier"] == 500).then_some(())
+    });
+
+    let bytes = read_bytes(node) - before_bytes;
+    assert!(bytes < 5 * 500 * JOB_BYTES, "{bytes}");
 }
 
 #[test]
