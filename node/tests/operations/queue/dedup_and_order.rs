@@ -266,8 +266,7 @@ fn what_would_break_the_order_is_refused_with_its_reason() {
 
 #[test]
 fn a_producer_with_a_short_timeout_is_refused_while_it_still_waits() {
-    let (mut cluster, server) =
-        with_ordered(founders("once-hurried", 3, &["--dead-after-ms=3600000"]));
+    let (mut cluster, server) = with_ordered(founders("once-hurried", 3, &crate::NEVER_DEAD));
     move_to(&server, "n3");
     cluster.nodes[2].kill();
 
