@@ -213,7 +213,7 @@ pub const READERS_MIN: usize = 4;
 /// The most that it keeps otherwise. Each read searches them, and some are never used again.
 pub const READERS_MAX: usize = 32;
 
-/// The largest internal read, in bytes. Those few readers keep at most twice this much decoded,
+/// The largest internal read, in bytes. [`READERS_MIN`] readers may keep twice this much decoded,
 /// because a replay reads the disk in large chunks and returns small batches.
 pub const READ_AHEAD_BYTES: usize = 4 << 20;
 

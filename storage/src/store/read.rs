@@ -12,7 +12,7 @@ use super::losses::Loss;
 use super::read_ahead::ReadAhead;
 use crate::error::StorageError;
 use crate::format::batch::{StoredRecord, compact_sparse_batches};
-use crate::limits::{IO_DEPTH, READ_AHEAD_BYTES, READERS_MAX, READERS_MIN};
+use crate::limits::{IO_DEPTH, READ_AHEAD_BYTES, READ_WINDOW_BYTES, READERS_MAX, READERS_MIN};
 use narad_core::ids::{Offset, WallMs};
 use narad_core::leases::OffsetRange;
 use narad_core::manifest::SegmentId;
@@ -437,6 +437,15 @@ impl Store {
             return;
         }
         let readers = &mut self.state.borrow_mut().read_aheads;
+
+        // Many readers keep the disk busy together, and would crowd each other out with their full
+        // windows.
+        let is_one_of_many =
+            readers.len() >= READERS_MIN && REQUESTED_BYTES.get() > limit_bytes() as u64 / 8;
+        reader.max_window = match is_one_of_many {
+            true => READ_WINDOW_BYTES / IO_DEPTH as u64,
+            false => READ_WINDOW_BYTES,
+        };
         readers.push(reader);
 
         // A reader that goes through the log will come back for what it has requested, so it stays

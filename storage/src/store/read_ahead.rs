@@ -115,6 +115,8 @@ pub(crate) struct ReadAhead {
     requested: u64,
     /// The bytes that may be in flight; grows while the reader continues.
     window: u64,
+    /// The most that it grows to.
+    pub(super) max_window: u64,
     /// The decoded bytes, while the reader rests.
     resting: BudgetGuard,
 }
@@ -138,6 +140,7 @@ impl ReadAhead {
             chunks: VecDeque::new(),
             requested: 0,
             window: 0,
+            max_window: READ_WINDOW_BYTES,
             resting: BudgetGuard(0),
         }
     }
@@ -268,9 +271,7 @@ impl ReadAhead {
 
         // The window doubles while the executor's budget for read-ahead allows it.
         self.window = match REQUESTED_BYTES.get() < (limit_bytes() as u64) {
-            true => {
-                (2 * self.window).clamp(min_chunk_bytes, READ_WINDOW_BYTES.max(min_chunk_bytes))
-            }
+            true => (2 * self.window).clamp(min_chunk_bytes, self.max_window.max(min_chunk_bytes)),
             false => min_chunk_bytes,
         };
         let chunk_bytes = (self.window / IO_DEPTH as u64)

@@ -135,6 +135,8 @@ fn a_lone_retry_reads_only_a_piece_of_a_known_frame() {
     restart_with_due_jobs(&mut cluster, &server, 1_000);
     let node = &cluster.nodes[0];
     let mut lease = take(node, &payload(0), 1);
+    // New jobs would overtake the retry.
+    (1..1_000).for_each(|number| _ = take(node, &payload(number), 1));
 
     let before_bytes = read_bytes(node);
     for deliveries in 2..22 {
