@@ -116,7 +116,7 @@ test("data", async (t) => {
     assert.deepEqual(dataOf(await roundTrip("own", values)), values);
   });
 
-  await t.test("null, text that looks like JSON and deep nesting are stored as their JSON", async () => {
+  await t.test("null, text that looks like JSON, and deep nesting are stored as JSON", async () => {
     const deep = JSON.parse(`${"[".repeat(1_000)}${"]".repeat(1_000)}`);
     const values = [null, false, "", "null", '{"a":1}', { payload: "\n\u2028", offset: 1 }, deep];
 
