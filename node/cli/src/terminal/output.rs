@@ -151,6 +151,10 @@ pub fn table_with_headers(heads: &[&str]) -> Table {
     for (at, head) in heads.iter().enumerate() {
         let column = table.column_mut(at).expect("a head makes a column");
         column.set_padding((0, 2));
+        // The first column has names, which can be neither found nor copied once broken.
+        if at == 0 {
+            column.set_constraint(ColumnConstraint::ContentWidth);
+        }
         if head.starts_with('>') {
             column.set_cell_alignment(CellAlignment::Right);
         }
@@ -168,7 +172,7 @@ pub(crate) fn render_rows(heads: &[&str], rows: &[Vec<String>]) -> String {
     let heads = Vec::from_iter(shown.iter().map(|at| heads[*at].trim_end_matches('?')));
     let mut table = table_with_headers(&heads);
     // A line that is too long reads better than a number or a head that is broken in two.
-    for (column, head) in table.column_iter_mut().zip(&heads) {
+    for (column, head) in table.column_iter_mut().zip(&heads).skip(1) {
         let head_width = Width::Fixed(head.len() as u16 + column.padding_width());
         column.set_constraint(match head.starts_with('>') {
             true => ColumnConstraint::ContentWidth,
@@ -403,6 +407,14 @@ mod tests {
                 "{line}"
             );
         }
+    }
+
+    #[test]
+    fn a_long_name_stays_whole() {
+        let name = "n".repeat(usize::from(TABLE_WIDTH_MAX));
+        let row = vec![name.clone(), "a few words".to_owned()];
+
+        assert!(render_rows(&["topic", "note"], &[row]).contains(&name));
     }
 
     #[test]

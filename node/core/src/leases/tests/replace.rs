@@ -100,6 +100,21 @@ fn a_lease_that_ends_without_an_ack_is_replaced_and_not_retried() {
 }
 
 #[test]
+fn an_expiry_that_only_replaces_a_job_reports_a_change() {
+    let mut log = replacing(None);
+    for _ in 0..2 {
+        let offset = log.append(7, None, false);
+        log.table
+            .index_record(log.records[offset as usize], log.clock());
+    }
+
+    let expiry = log.table.expire(MonoMs(log.now_ms));
+
+    assert!(log.table.is_done(Offset(0)));
+    assert!(expiry.has_changed && expiry.lease_count == 0);
+}
+
+#[test]
 fn a_rejected_or_spent_job_still_becomes_a_dead_letter() {
     for (max_deliveries, how) in [(5, Settle::Reject), (1, nack(0))] {
         let mut log = replacing(Some(max_deliveries));
