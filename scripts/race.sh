@@ -8,7 +8,7 @@ usage() {
 usage: scripts/race.sh [--check] [--turns N] [--seconds N] [--only PATTERN] [--baseline DIR]
 
   --check          exit with 1 when a bar falls short
-  --turns N        default: 9, of about five minutes each
+  --turns N        default: 9, of about seven minutes each
   --seconds N      the work of a run after its warm-up (default: 2); raise it if a rate is not steady
   --only PATTERN   only the rows that match this regular expression
   --baseline DIR   a clone of another release, whose workers run in the same turns
