@@ -35,7 +35,6 @@ use std::path::Path;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
-use unconfirmed::UnconfirmedRecords;
 
 /// Most produce requests in flight: enough to share group commits, few enough that a lost
 /// connection leaves few outcomes unknown.
@@ -44,13 +43,8 @@ const IN_FLIGHT: usize = 4;
 /// Running totals of the produce command.
 #[derive(Debug, Default)]
 struct Tally {
-    records: u64,
-    bytes: u64,
-    committed: u64,
-    accepted: u64,
-    duplicates: u64,
-    sent_again: u64,
-    unconfirmed: UnconfirmedRecords,
+    /// The sum of all batches.
+    sent: Sent,
     /// The number of the last record that was sent.
     last: u64,
     /// The lines of the batches so far that were not confirmed, or not even sent.
@@ -208,10 +202,14 @@ async fn pump(
             Event::Sent(sent, lines) => is_reading &= settle(sent, lines, tally),
         }
 
-        let speed = units::average_bytes_per_s(tally.bytes, began.elapsed());
+        let speed = units::average_bytes_per_s(tally.sent.bytes, began.elapsed());
         progress.set_message(format!(
             "{} confirmed, {}",
-            count_with_noun(units::format_count(tally.records), "record", "records"),
+            count_with_noun(
+                units::format_count(tally.sent.records()),
+                "record",
+                "records"
+            ),
             units::format_rate(speed)
         ));
     }
@@ -220,7 +218,7 @@ async fn pump(
         let hint = "check the file or program that gives it; nothing was stored";
         failure.get_or_insert(CliError::new("input", "the input is empty", hint));
     }
-    std::mem::take(&mut tally.unconfirmed).into_result(tally.last, failure)
+    std::mem::take(&mut tally.sent.unconfirmed).into_result(tally.last, failure)
 }
 
 /// The records of a batch up to its first bad line, and the error of that line. The lines from
@@ -281,15 +279,9 @@ fn batch_bytes(rate: Option<u64>) -> usize {
 
 /// Adds a finished batch to the totals. Returns `false` if no more input should be read.
 fn settle(done: Sent, unconfirmed_lines: NumberedLines, tally: &mut Tally) -> bool {
-    tally.records += done.committed + done.accepted;
-    tally.committed += done.committed;
-    tally.accepted += done.accepted;
-    tally.duplicates += done.duplicates;
-    tally.bytes += done.bytes;
-    tally.sent_again += done.sent_again;
+    tally.sent.merge(done);
     tally.unconfirmed_lines.extend(unconfirmed_lines);
-    tally.unconfirmed.merge(done.unconfirmed);
-    tally.unconfirmed.is_empty()
+    tally.sent.unconfirmed.is_empty()
 }
 
 /// An event in the produce loop.
@@ -351,17 +343,17 @@ fn rate_limit_pause(rate: Option<u64>, bytes: u64, began: Instant) -> Duration {
 /// Prints the totals: as JSON to standard output, or as a sentence to standard error.
 fn report(as_json: bool, tally: &Tally, took: Duration, saved_path: Option<&Path>) -> CliResult {
     let totals = ThroughputTotals {
-        records: tally.records,
-        bytes: tally.bytes,
+        records: tally.sent.records(),
+        bytes: tally.sent.bytes,
         took,
     };
 
     if as_json {
         let mut totals = totals.to_json(&[
-            ("committed", tally.committed),
-            ("accepted", tally.accepted),
-            ("duplicates", tally.duplicates),
-            ("sent_again", tally.sent_again),
+            ("committed", tally.sent.committed),
+            ("accepted", tally.sent.accepted),
+            ("duplicates", tally.sent.duplicates),
+            ("sent_again", tally.sent.sent_again),
         ]);
         if let Some(path) = saved_path {
             totals["saved_in"] = path.to_string_lossy().into();
@@ -374,33 +366,37 @@ fn report(as_json: bool, tally: &Tally, took: Duration, saved_path: Option<&Path
 
     let mut text = format!(
         "{} confirmed ({})",
-        count_with_noun(units::format_count(tally.records), "record", "records"),
+        count_with_noun(
+            units::format_count(tally.sent.records()),
+            "record",
+            "records"
+        ),
         totals.format_throughput()
     );
-    if tally.accepted > 0 {
+    if tally.sent.accepted > 0 {
         text.push_str(&format!(
             "; {} partition",
             count_with_noun(
-                units::format_count(tally.accepted),
+                units::format_count(tally.sent.accepted),
                 "of them is durable here and on its way to its",
                 "of them are durable here and on their way to their"
             )
         ));
     }
-    if tally.duplicates > 0 {
+    if tally.sent.duplicates > 0 {
         text.push_str(&format!(
             "; {} not stored again",
             count_with_noun(
-                units::format_count(tally.duplicates),
+                units::format_count(tally.sent.duplicates),
                 "of them is a repeat, and was",
                 "of them are repeats, and were"
             )
         ));
     }
-    if tally.sent_again > 0 {
+    if tally.sent.sent_again > 0 {
         text.push_str(&format!(
             "; {} sent again after a lost answer and may be there twice",
-            count_with_noun(units::format_count(tally.sent_again), "was", "were")
+            count_with_noun(units::format_count(tally.sent.sent_again), "was", "were")
         ));
     }
     if tally.empty_lines > 0 {

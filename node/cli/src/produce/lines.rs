@@ -18,8 +18,9 @@ pub(super) const BATCH_RECORDS_MAX: usize = 2_000;
 pub(super) const BATCH_TARGET_BYTES: usize = 1 << 20;
 /// Batches read ahead of the ones that are being sent.
 const BATCHES_AHEAD: usize = 2;
-/// Size of the read buffer for the input.
-const READ_BUFFER_BYTES: usize = 256 << 10;
+/// Size of the read buffer for the input. A batch ends with the buffer, and keys cut it into a part
+/// for each partition. Small parts cost a node more writes for their bytes.
+const READ_BUFFER_BYTES: usize = BATCH_TARGET_BYTES;
 /// Room beside a record for its byte order mark and its line end.
 const LINE_EXTRA_BYTES: usize = 8;
 

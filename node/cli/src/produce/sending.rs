@@ -25,8 +25,8 @@ const TELL_AFTER: Duration = Duration::from_secs(10);
 /// The pauses before a batch is sent again.
 const BACKOFF: Doubling = Doubling::from_ms(50, 1_000);
 
-/// The outcome of producing one batch.
-#[derive(Default)]
+/// The outcome of producing one batch, or several.
+#[derive(Debug, Default)]
 pub(super) struct Sent {
     pub committed: u64,
     pub accepted: u64,
@@ -37,7 +37,12 @@ pub(super) struct Sent {
 }
 
 impl Sent {
-    fn merge(&mut self, other: Self) {
+    /// The records that were confirmed.
+    pub(super) const fn records(&self) -> u64 {
+        self.committed + self.accepted
+    }
+
+    pub(super) fn merge(&mut self, other: Self) {
         self.committed += other.committed;
         self.accepted += other.accepted;
         self.duplicates += other.duplicates;
