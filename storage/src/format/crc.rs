@@ -7,6 +7,12 @@
 //! remainder by x^8n (Peterson and Brown, Cyclic Codes for Error Detection, 1961). The powers with
 //! exponents 2^k are computed at compile time, and the bits of n select among them.
 
+use crc_fast::{CrcAlgorithm, Digest};
+
+/// From this length on, carry-less multiplication repays the making of a [`Digest`] on x86-64.
+#[cfg(target_arch = "x86_64")]
+const MULTIPLIED_MIN_BYTES: usize = 1 << 10;
+
 /// The CRC32C of some bytes.
 #[inline]
 pub fn of(bytes: &[u8]) -> u32 {
@@ -14,26 +20,39 @@ pub fn of(bytes: &[u8]) -> u32 {
 }
 
 /// The CRC32C of earlier bytes whose CRC is `crc`, followed by `bytes`.
-///
+#[inline]
+pub fn append(crc: u32, bytes: &[u8]) -> u32 {
+    if !is_multiplying_faster(bytes.len()) {
+        return crc32c::crc32c_append(crc, bytes);
+    }
+
+    // A digest's state is the sum before its final inversion.
+    let mut digest = Digest::new_with_init_state(CrcAlgorithm::Crc32Iscsi, (!crc).into());
+    digest.update(bytes);
+    digest.finalize() as u32
+}
+
+/// Whether crc-fast, which uses carry-less multiplication, beats the crate crc32c. Without that
+/// instruction it would use tables.
+#[cfg(target_arch = "x86_64")]
+#[inline]
+fn is_multiplying_faster(len_bytes: usize) -> bool {
+    len_bytes >= MULTIPLIED_MIN_BYTES && std::arch::is_x86_feature_detected!("pclmulqdq")
+}
+
 /// On Arm the crate crc32c calls a function for every 8 bytes, unless the whole program is compiled
 /// with `+crc`, which a manifest cannot ask for. crc-fast needs no flag, but two extensions of
 /// the processor. Without AES it would use tables, which are slower than those calls. With AES it
 /// also executes CRC instructions, and does not check that the processor has them.
+#[cfg(target_arch = "aarch64")]
 #[inline]
-pub fn append(crc: u32, bytes: &[u8]) -> u32 {
-    #[cfg(target_arch = "aarch64")]
-    if std::arch::is_aarch64_feature_detected!("aes")
-        && std::arch::is_aarch64_feature_detected!("crc")
-    {
-        use crc_fast::{CrcAlgorithm, Digest};
+fn is_multiplying_faster(_len_bytes: usize) -> bool {
+    std::arch::is_aarch64_feature_detected!("aes") && std::arch::is_aarch64_feature_detected!("crc")
+}
 
-        // A digest's state is the sum before its final inversion.
-        let mut digest = Digest::new_with_init_state(CrcAlgorithm::Crc32Iscsi, (!crc).into());
-        digest.update(bytes);
-        return digest.finalize() as u32;
-    }
-
-    crc32c::crc32c_append(crc, bytes)
+#[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
+const fn is_multiplying_faster(_len_bytes: usize) -> bool {
+    false
 }
 
 /// The Castagnoli polynomial without its highest term, lowest power of x in the highest bit.
@@ -96,6 +115,7 @@ pub(crate) const fn reseed(crc: u32, from: u32, to: u32, len: usize) -> u32 {
 mod tests {
     use super::*;
     use proptest::prelude::*;
+    use std::sync::LazyLock;
 
     #[test]
     fn an_empty_second_part_changes_nothing() {
@@ -108,7 +128,40 @@ mod tests {
         assert_eq!(join(7, 9, len), crc32c::crc32c_combine(7, 9, len));
     }
 
+    /// Bytes without a short period, so that a block that is skipped or repeated changes the sum.
+    fn noise(len: usize) -> Vec<u8> {
+        let byte = |index: usize| crc32c::crc32c(&index.to_le_bytes()) as u8;
+        (0..len).map(byte).collect()
+    }
+
+    #[test]
+    fn every_length_at_every_alignment_has_the_sum_of_the_crate_crc32c() {
+        const VECTOR_BYTES: usize = 64;
+        const LEN_MAX_BYTES: usize = 4_200;
+        let bytes = noise(VECTOR_BYTES + LEN_MAX_BYTES);
+
+        for start in 0..VECTOR_BYTES {
+            for len in 0..=LEN_MAX_BYTES {
+                let part = &bytes[start..start + len];
+                let seed = len as u32;
+                let expected = crc32c::crc32c_append(seed, part);
+                assert_eq!(append(seed, part), expected, "{len} bytes from {start}");
+            }
+        }
+    }
+
     proptest! {
+        #[test]
+        fn a_large_sum_is_that_of_the_crate_crc32c(
+            start in 0..4_096_usize,
+            len in 0..2_usize << 20,
+            seed in any::<u32>(),
+        ) {
+            static BYTES: LazyLock<Vec<u8>> = LazyLock::new(|| noise(4_096 + (2 << 20)));
+            let part = &BYTES[start..start + len];
+            prop_assert_eq!(append(seed, part), crc32c::crc32c_append(seed, part));
+        }
+
         #[test]
         fn joined_sums_are_the_sum_of_all_bytes(
             bytes in proptest::collection::vec(any::<u8>(), 0..5_000),
