@@ -119,10 +119,12 @@ fn area_of(block: *const u8) -> Option<&'static Area> {
     areas.find(|area| area.offset_of(block) < HUGE_AREA_MAX_BYTES)
 }
 
-/// The bits of a block of this size at the start of a page.
-fn units_of(size: usize) -> u64 {
-    let count = size.div_ceil(UNIT_BYTES) as u32;
-    u64::MAX >> (u64::BITS - count)
+/// The bits of a block of this size that begins at the unit `first` of a page: those in that page,
+/// and those in the next one.
+fn units_of(size: usize, first: usize) -> [u64; 2] {
+    let count = size.div_ceil(UNIT_BYTES);
+    let units = ((1_u128 << count) - 1) << first;
+    [units as u64, (units >> u64::BITS) as u64]
 }
 
 impl Area {
@@ -159,18 +161,29 @@ impl Area {
     }
 
     /// Takes the first units that fit, since those are most likely in the processor's cache.
+    ///
+    /// A block may reach into the next page. A batch of 1 MiB and its header would otherwise have a
+    /// page to itself, and the unusable halves would keep the area from seeming short.
     fn allocate(&self, size: usize) -> Option<NonNull<u8>> {
-        let units = units_of(size);
-        for (page, word) in self.ready_words().iter().enumerate() {
-            let used = word.load(Ordering::Acquire);
-            let mut firsts = 0..=units.leading_zeros();
-            let Some(first) = firsts.find(|first| used & (units << first) == 0) else {
+        let words = self.ready_words();
+        let used_in = |page: usize| match words.get(page) {
+            Some(word) => word.load(Ordering::Acquire),
+            None => u64::MAX,
+        };
+
+        for page in 0..words.len() {
+            let used = [used_in(page), used_in(page + 1)];
+            let is_free = |[here, next]: [u64; 2]| used[0] & here == 0 && used[1] & next == 0;
+            let mut firsts = used[0].trailing_ones() as usize..u64::BITS as usize;
+            let Some(first) = firsts.find(|first| is_free(units_of(size, *first))) else {
                 continue;
             };
 
             // Other threads only clear bits, so these are still free.
-            word.fetch_or(units << first, Ordering::AcqRel);
-            let offset = page * HUGE_PAGE_BYTES + first as usize * UNIT_BYTES;
+            for (word, units) in words[page..].iter().zip(units_of(size, first)) {
+                word.fetch_or(units, Ordering::AcqRel);
+            }
+            let offset = page * HUGE_PAGE_BYTES + first * UNIT_BYTES;
             // SAFETY: the offset lies inside the area's mapping.
             return Some(unsafe { self.pages.start().add(offset) });
         }
@@ -179,9 +192,13 @@ impl Area {
 
     fn free(&self, block: *const u8, size: usize) {
         let offset = self.offset_of(block);
-        let units = units_of(size) << (offset % HUGE_PAGE_BYTES / UNIT_BYTES);
-        let used = self.used[offset / HUGE_PAGE_BYTES].fetch_and(!units, Ordering::AcqRel);
-        debug_assert_eq!(used & units, units, "a block is freed once");
+        let words = &self.used[offset / HUGE_PAGE_BYTES..];
+        let first = offset % HUGE_PAGE_BYTES / UNIT_BYTES;
+
+        for (word, units) in words.iter().zip(units_of(size, first)) {
+            let used = word.fetch_and(!units, Ordering::AcqRel);
+            debug_assert_eq!(used & units, units, "a block is freed once");
+        }
     }
 
     /// Beyond the area's size for any block outside it.
@@ -230,6 +247,16 @@ mod tests {
         }
         assert_eq!(blocks.len(), AREA_PAGES);
         assert!(is_needed_back(blocks[0].as_ptr()));
+    }
+
+    #[test]
+    fn blocks_of_a_little_over_half_a_page_leave_no_gaps() {
+        let area = Area::new().unwrap();
+        let size = HUGE_PAGE_BYTES / 2 + UNIT_BYTES;
+
+        let blocks = std::iter::from_fn(|| area.allocate(size));
+
+        assert_eq!(blocks.count(), HUGE_AREA_MIN_BYTES / size);
     }
 
     proptest! {
