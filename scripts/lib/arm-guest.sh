@@ -123,6 +123,24 @@ a_move_under_writes() {
   same_lines confirmed got
 }
 
+# The cryptography has code of its own for each kind of processor.
+an_encrypted_move() {
+  narad cert ca --certs-dir certs
+  narad cert node n1 n2 --certs-dir certs
+  export NARAD_CERTS_DIR=/data/certs NARAD_ACCESS=off
+  serve n1 secure-n1 7420 --peers "$PEERS"
+  serve n2 secure-n2 7430 --peers "$PEERS"
+  soon narad cluster pause
+  narad topic create moved --partitions 1
+  narad produce moved <lines
+
+  if is_owner n1; then target=n2; else target=n1; fi
+  soon narad cluster move moved/0 --to "$target"
+  soon is_owner "$target"
+  narad replay moved >got
+  same_lines lines got
+}
+
 a_kill_under_writes() {
   serve n1 n1 7420 --peers "$PEERS"
   serve n2 n2 7430 --peers "$PEERS"
@@ -150,7 +168,7 @@ start_machine
 echo "Linux $(uname -r) on $(uname -m)"
 result="all checks have passed"
 
-for check in the_machine a_job the_checksum data_from_x86 a_move_under_writes a_kill_under_writes; do
+for check in the_machine a_job the_checksum data_from_x86 a_move_under_writes an_encrypted_move a_kill_under_writes; do
   rm -f ./*.log
   # A subshell that is part of a condition would ignore `set -e`.
   (trap kill_nodes EXIT; set -ex; "$check") >output 2>&1

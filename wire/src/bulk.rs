@@ -33,6 +33,8 @@ mod session;
 mod shared;
 mod slots;
 mod stream;
+mod target_connection;
+mod tls_client;
 
 pub use header::{BulkStatus, RangeRequest};
 pub use listener::{AdmitConnection, BulkOptions, BulkServer, BulkStats};
@@ -42,3 +44,4 @@ pub use secure::{BulkTls, OnUnauthenticated, TLS_BUFFER_BYTES};
 pub use sender::CopyPath;
 pub use session::{PublishedSegment, SessionTable, TableFull};
 pub use stream::{BulkError, BulkStream};
+pub use tls_client::TlsClient;

@@ -17,6 +17,9 @@ pub(crate) use stream::is_certificate_refused;
 #[cfg(feature = "glommio")]
 pub use stream::starts_handshake;
 pub use stream::{Stream, is_hello};
+#[cfg(feature = "glommio")]
+pub(crate) use stream::{explain_handshake_error, explain_tls_error};
+pub(crate) use verify::shared_tls_server_name;
 pub use verify::{CertificateRejection, Side, verify};
 
 use narad_core::access::Principal;

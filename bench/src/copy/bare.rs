@@ -9,13 +9,12 @@ use super::lending::{Lender, RECEIPT_CHUNKS};
 use crate::cpu;
 use crate::rig::disk::{self, Space};
 use crate::rig::ring::{Aligned, CHUNK_BYTES};
-use futures::future::Either;
 use futures::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use glommio::io::{DmaBuffer, DmaFile, OpenOptions};
 use glommio::net::TcpStream as Inward;
-use narad_wire::bulk::TLS_BUFFER_BYTES;
+use narad_wire::bulk::{TLS_BUFFER_BYTES, TlsClient};
 use narad_wire::runtime::tasks;
-use narad_wire::tls::{Certificates, NODE_NAME, rustls};
+use narad_wire::tls::{Certificates, rustls};
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
@@ -37,7 +36,7 @@ pub(super) enum Way {
     Splice,
     /// pread(2) and send(2).
     ReadSend,
-    /// The same through rustls, with the product's cipher and buffer sizes.
+    /// The same through rustls, with the product's library, cipher, buffers and way to read.
     Tls(std::sync::Arc<Certificates>),
 }
 
@@ -129,6 +128,28 @@ fn huge_buffer() -> DmaBuffer {
     glommio::allocate_dma_buffer_global(CHUNK_BYTES)
 }
 
+enum Receiver {
+    Clear(Inward),
+    Tls(Box<TlsClient>),
+}
+
+impl Receiver {
+    async fn read_exact(&mut self, mut into: &mut [u8]) -> io::Result<()> {
+        let client = match self {
+            Self::Clear(inward) => return inward.read_exact(into).await,
+            Self::Tls(client) => client,
+        };
+        while !into.is_empty() {
+            let read_bytes = client.read(into).await?;
+            if read_bytes == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+            into = &mut into[read_bytes..];
+        }
+        Ok(())
+    }
+}
+
 /// Receives one stream and writes it, with all buffers but one in flight.
 async fn receive(
     inward: Inward,
@@ -140,17 +161,12 @@ async fn receive(
     let mut of = of.peekable();
     let sends_receipts = matches!(way, Way::Splice);
     let mut taken_chunks = 0;
-    let mut inward = match way {
+    let mut receiver = match way {
         Way::Tls(certificates) if of.peek().is_some() => {
-            let name = NODE_NAME.try_into().expect("a DNS name");
-            let buffered = futures::io::BufReader::with_capacity(TLS_BUFFER_BYTES, inward);
-            Either::Left(
-                futures_rustls::TlsConnector::from(certificates.client.clone())
-                    .connect(name, buffered)
-                    .await?,
-            )
+            let client = TlsClient::connect(certificates.client.clone(), inward).await?;
+            Receiver::Tls(Box::new(client))
         }
-        _ => Either::Right(inward),
+        _ => Receiver::Clear(inward),
     };
 
     let mut pending: VecDeque<tasks::Task<io::Result<DmaBuffer>>> = VecDeque::new();
@@ -160,9 +176,12 @@ async fn receive(
             let mut buffer = free.pop().unwrap_or_else(huge_buffer);
             // Only the last chunk is shorter.
             buffer.trim_to_size(len);
-            inward.read_exact(buffer.as_bytes_mut()).await?;
+            receiver.read_exact(buffer.as_bytes_mut()).await?;
             taken_chunks += 1;
-            if sends_receipts && taken_chunks % RECEIPT_CHUNKS == 0 {
+            if sends_receipts
+                && taken_chunks % RECEIPT_CHUNKS == 0
+                && let Receiver::Clear(inward) = &mut receiver
+            {
                 inward.write_all(&[0]).await?;
             }
 

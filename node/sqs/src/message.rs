@@ -240,7 +240,8 @@ impl<'a> Message<'a> {
             }
             // Without an id, a FIFO queue recognises a repeat by the digest of its body.
             None if is_fifo => {
-                let body_digest = ring::digest::digest(&ring::digest::SHA256, body.as_bytes());
+                let body_digest =
+                    aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, body.as_bytes());
                 Some(hex(body_digest.as_ref()).into())
             }
             id => id.map(Cow::from),

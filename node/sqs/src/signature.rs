@@ -6,11 +6,11 @@
 use crate::error::{Kind, Result};
 use crate::text::{hex, is_name, unhex};
 use crate::tree::pairs;
+use aws_lc_rs::digest::{SHA256, digest};
+use aws_lc_rs::hmac;
 use chrono::NaiveDateTime;
 use narad_core::ids::WallMs;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
-use ring::digest::{SHA256, digest};
-use ring::hmac;
 use std::borrow::Cow;
 
 /// The scheme of the `Authorization` header.

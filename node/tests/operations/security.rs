@@ -7,6 +7,7 @@ mod company_certificates;
 mod connection_moves;
 mod dependent_topics;
 mod distant_clients;
+pub(crate) mod encrypted_copies;
 mod grant_matrix;
 mod logins;
 mod playbooks;
@@ -90,9 +91,15 @@ impl Secure {
 
     fn start_with(name: &str, nodes: usize, variables: &[(&str, &str)]) -> Self {
         let mut secure = Self::prepare(name, nodes);
-        let tls = secure.tls(Principal::Nobody);
-        for node in &mut secure.cluster.nodes {
-            node.set("--certs-dir", &secure.certs);
+        secure.start_closed(variables);
+        secure
+    }
+
+    /// Starts prepared nodes with their certificates, and creates the topic `t`.
+    fn start_closed(&mut self, variables: &[(&str, &str)]) {
+        let tls = self.tls(Principal::Nobody);
+        for node in &mut self.cluster.nodes {
+            node.set("--certs-dir", &self.certs);
             node.tls = Some(tls.current().client.clone());
             node.next_env.extend(
                 variables
@@ -100,9 +107,8 @@ impl Secure {
                     .map(|(name, value)| (name.to_string(), value.to_string())),
             );
         }
-        secure.cluster.start_ready();
-        secure.root("topic create t --partitions 1");
-        secure
+        self.cluster.start_ready();
+        self.root("topic create t --partitions 1");
     }
 
     fn tls(&self, holder: Principal) -> Arc<Tls> {

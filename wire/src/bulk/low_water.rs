@@ -1,6 +1,6 @@
 //! Reads a bulk stream with a receive low-water mark, to reduce wake-ups.
 //!
-//! Invariants: a reader wakes when the requested bytes or [`BULK_WAKE_BYTES`] have arrived, or the
+//! Invariants: a reader wakes when the awaited bytes or [`BULK_WAKE_BYTES`] have arrived, or the
 //! connection ends. If [`MARK_WAIT`] or the idle timeout passes first, the available bytes are
 //! read, so only a stream that delivers nothing times out.
 //!
@@ -9,55 +9,53 @@
 //!
 //! [`BULK_WAKE_BYTES`]: crate::limits::BULK_WAKE_BYTES
 
-use super::receipts::Receipts;
 use crate::limits::BULK_WAKE_BYTES;
-use crate::tls::Stream;
 use futures::future::{Either, select};
-use futures::io::AsyncReadExt;
+use futures::io::{AsyncReadExt, AsyncWriteExt};
 use glommio::net::TcpStream;
 use nix::libc::{self, c_int};
 use nix::sys::socket::{MsgFlags, recv};
 use std::io;
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsRawFd, RawFd};
 use std::pin::pin;
 use std::time::Duration;
 
 /// The longest wait for the mark. On a slow link, a move would otherwise seem to get no bytes.
 const MARK_WAIT: Duration = Duration::from_secs(3);
 
-/// A connection, the current `SO_RCVLOWAT` of its socket, and the count of what was read.
-pub(super) struct LowWaterReader {
-    pub(super) stream: Stream<TcpStream>,
-    pub(super) receipts: Receipts,
+/// A socket, and its current `SO_RCVLOWAT`.
+pub(super) struct LowWaterSocket {
+    stream: TcpStream,
     mark: usize,
 }
 
-impl LowWaterReader {
-    pub(super) fn new(stream: Stream<TcpStream>) -> Self {
+impl AsRawFd for LowWaterSocket {
+    fn as_raw_fd(&self) -> RawFd {
+        self.stream.as_raw_fd()
+    }
+}
+
+impl LowWaterSocket {
+    pub(super) const fn new(stream: TcpStream) -> Self {
         // A new socket's low-water mark is one byte.
-        Self {
-            stream,
-            receipts: Receipts::default(),
-            mark: 1,
-        }
+        Self { stream, mark: 1 }
     }
 
-    /// Reads once, when enough bytes have arrived to fill `into` or reach the mark. Returns 0 if
-    /// the peer has closed. Cancel safe.
+    pub(super) async fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.stream.write_all(bytes).await
+    }
+
+    /// Reads what is there. If that is nothing, it sleeps until `awaited_bytes` have arrived, which
+    /// must be sure to come. Returns 0 if the peer has closed. Cancel safe.
     ///
     /// # Errors
     /// `TimedOut` if nothing arrived within the idle time, or the socket's error.
-    pub(super) async fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        let len = self.read_at_mark(into).await?;
-        if let Stream::Clear(stream) = &self.stream {
-            self.receipts.count(len);
-            self.receipts.send_if_due(stream.as_raw_fd());
-        }
-        Ok(len)
-    }
-
-    async fn read_at_mark(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        self.wake_at(into.len().clamp(1, BULK_WAKE_BYTES));
+    pub(super) async fn read(
+        &mut self,
+        into: &mut [u8],
+        awaited_bytes: usize,
+    ) -> io::Result<usize> {
+        self.wake_at(awaited_bytes.clamp(1, BULK_WAKE_BYTES));
         if self.mark > 1 {
             let timer = pin!(glommio::timer::sleep(MARK_WAIT));
             if let Either::Left((result, _)) = select(self.stream.read(into), timer).await
@@ -74,27 +72,19 @@ impl LowWaterReader {
     /// Whether `error` is a timeout during which bytes arrived, but fewer than the socket's
     /// low-water mark.
     fn trickles(&self, error: &io::Error) -> bool {
-        let Stream::Clear(stream) = &self.stream else {
-            return false;
-        };
         let flags = MsgFlags::MSG_PEEK | MsgFlags::MSG_DONTWAIT;
         error.kind() == io::ErrorKind::TimedOut
-            && recv(stream.as_raw_fd(), &mut [0], flags).is_ok_and(|bytes| bytes > 0)
+            && recv(self.as_raw_fd(), &mut [0], flags).is_ok_and(|bytes| bytes > 0)
     }
 
     /// Sets the socket's low-water mark. If the kernel refuses, the reader merely wakes more often.
     fn wake_at(&mut self, bytes: usize) {
-        // Under TLS some of the awaited bytes may be buffered already, and the socket's low-water
-        // mark would never be reached.
-        let Stream::Clear(stream) = &self.stream else {
-            return;
-        };
         if self.mark == bytes {
             return;
         }
 
         let mark = c_int::try_from(bytes).unwrap_or(c_int::MAX);
-        let socket = stream.as_raw_fd();
+        let socket = self.as_raw_fd();
         let len = size_of::<c_int>() as libc::socklen_t;
         // SAFETY: the descriptor belongs to the stream, and the option is a number that lives until
         // the call ends. (The nix crate does not name this option.)

@@ -4,6 +4,8 @@
 //! stream continues in clear text, so `splice` works between authenticated nodes. A caller gets a
 //! serving thread only after this exchange.
 
+use super::target_connection::TargetConnection;
+use super::tls_client::TlsClient;
 use crate::limits;
 use crate::tls::{Stream, Tls, TlsMode, is_hello};
 use futures::{AsyncReadExt, AsyncWriteExt};
@@ -18,8 +20,7 @@ use tokio_util::compat::TokioAsyncReadCompatExt;
 
 /// Most concurrent handshakes. A further one aborts the oldest.
 const HANDSHAKES_MAX: usize = 256;
-/// Bytes that are encrypted or read at once: few system calls, and still within the processor's
-/// cache.
+/// Bytes that are encrypted at once: few system calls, and still within the processor's cache.
 pub const TLS_BUFFER_BYTES: usize = 256 << 10;
 
 /// A node's TLS settings for the bulk channel.
@@ -104,17 +105,18 @@ impl BulkTls {
     pub(super) async fn client_handshake(
         &self,
         socket: glommio::net::TcpStream,
-    ) -> io::Result<Stream<glommio::net::TcpStream>> {
-        let mut stream =
-            Stream::client_handshake_buffered(&self.tls, socket, TLS_BUFFER_BYTES).await?;
-        let mut theirs = [0];
-        stream.write_all(&[self.encrypts.into()]).await?;
-        stream.flush().await?;
-        stream.read_exact(&mut theirs).await?;
-        Ok(if self.encrypts || theirs != [0] {
-            stream
+    ) -> io::Result<TargetConnection> {
+        let mut client = TlsClient::connect(self.tls.current().client.clone(), socket).await?;
+        client.write_all(&[self.encrypts.into()]).await?;
+        let mut peer_choice = [0];
+        if client.read(&mut peer_choice).await? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+
+        Ok(if self.encrypts || peer_choice != [0] {
+            TargetConnection::Tls(Box::new(client))
         } else {
-            Stream::Clear(stream.into_socket_and_session().0)
+            TargetConnection::clear(client.into_socket())
         })
     }
 

@@ -7,12 +7,12 @@
 
 use super::BulkTls;
 use super::header::{BulkStatus, HeaderError, RESPONSE_BYTES, RangeRequest, Response};
-use super::low_water::LowWaterReader;
+use super::low_water::LowWaterSocket;
 use super::piece::{PLACE_BYTES, Piece, TRAILER_BYTES, decode_trailer};
+use super::target_connection::TargetConnection;
 use crate::error::WireError;
 use crate::limits;
-use crate::tls::{Stream, TlsMode};
-use futures::io::AsyncWriteExt;
+use crate::tls::TlsMode;
 use narad_core::moves::attribution::SourceTimes;
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -104,7 +104,7 @@ struct PendingRange {
 /// A connection that downloads byte ranges of segments from a move's source. Not `Send`; lives on
 /// the executor that connected it.
 pub struct BulkStream {
-    reader: LowWaterReader,
+    connection: TargetConnection,
     pending: VecDeque<PendingRange>,
     broken: bool,
     /// A request was not sent. The answers to earlier ones may have arrived, and can still be read.
@@ -125,7 +125,8 @@ impl BulkStream {
     /// # Errors
     /// [`BulkError::Connect`].
     pub async fn connect_with(addr: &str, idle: Duration) -> Result<Self, BulkError> {
-        Ok(Self::over(Stream::Clear(Self::socket(addr, idle).await?)))
+        let socket = LowWaterSocket::new(Self::socket(addr, idle).await?);
+        Ok(Self::over(TargetConnection::clear(socket)))
     }
 
     /// Like [`Self::connect`], with optional TLS.
@@ -142,7 +143,7 @@ impl BulkStream {
             )
             .await
         {
-            Ok(stream) => Ok(Self::over(stream)),
+            Ok(connection) => Ok(Self::over(connection)),
             Err(error)
                 if tls.tls.mode == TlsMode::Optional && error.kind() != io::ErrorKind::TimedOut =>
             {
@@ -172,9 +173,9 @@ impl BulkStream {
         Ok(stream)
     }
 
-    fn over(stream: Stream<glommio::net::TcpStream>) -> Self {
+    fn over(connection: TargetConnection) -> Self {
         Self {
-            reader: LowWaterReader::new(stream),
+            connection,
             pending: VecDeque::new(),
             broken: false,
             is_send_broken: false,
@@ -196,19 +197,11 @@ impl BulkStream {
             return Err(BulkError::PipelineFull);
         }
 
-        let offers_receipts = matches!(self.reader.stream, Stream::Clear(_));
-        let (header, crc) = request.encode_with(offers_receipts);
-        let mut bytes = self.reader.receipts.take_unsent();
-        bytes.extend(header);
+        let (header, crc) = request.encode_with(self.connection.offers_receipts());
 
         // The stream stays broken if this future is dropped in the middle of the write.
         self.broken = true;
-        let stream = &mut self.reader.stream;
-        let write = async {
-            stream.write_all(&bytes).await?;
-            stream.flush().await
-        };
-        let result = write.await;
+        let result = self.connection.send(&header).await;
         self.broken = false;
         self.is_send_broken = result.is_err();
         result.map_err(|error| BulkError::Interrupted {
@@ -274,7 +267,7 @@ impl BulkStream {
 
         if head.piece.is_none() {
             self.broken = true;
-            let (response, is_below_hwm) = head.read_response(&mut self.reader).await?;
+            let (response, is_below_hwm) = head.read_response(&mut self.connection).await?;
             if response.status != BulkStatus::Ok {
                 let request = head.request;
                 self.pending.pop_front();
@@ -287,7 +280,7 @@ impl BulkStream {
             }
 
             let piece = head
-                .read_place(&mut self.reader, &response, is_below_hwm)
+                .read_place(&mut self.connection, &response, is_below_hwm)
                 .await?;
             head.piece = Some(piece);
             head.rest = piece.rest;
@@ -330,7 +323,7 @@ impl BulkStream {
 
         // The stream stays broken if a read fails, or this future is dropped.
         self.broken = true;
-        let filled = fill(&mut self.reader, buf, arrived).await;
+        let filled = fill(&mut self.connection, buf, arrived).await;
         filled.map_err(|(read_len, message)| head.interrupted(read_len, message))?;
         let read_len = buf.len() as u64;
         piece.from += read_len;
@@ -341,7 +334,7 @@ impl BulkStream {
         if piece.len > 0 {
             head.piece = Some(piece);
         } else {
-            let trailer: [u8; TRAILER_BYTES] = head.read_fixed(&mut self.reader).await?;
+            let trailer: [u8; TRAILER_BYTES] = head.read_fixed(&mut self.connection).await?;
             times = Some(decode_trailer(&trailer)?);
             if head.rest == 0 {
                 self.pending.pop_front();
@@ -355,13 +348,13 @@ impl BulkStream {
 
 /// Fills `buf`. An error has the bytes that arrived, and the cause.
 async fn fill(
-    reader: &mut LowWaterReader,
+    connection: &mut TargetConnection,
     buf: &mut [u8],
     arrived: &Cell<usize>,
 ) -> Result<(), (usize, String)> {
     let mut got = 0;
     while got < buf.len() {
-        match reader.read(&mut buf[got..]).await {
+        match connection.read(&mut buf[got..]).await {
             Ok(0) => return Err((got, "the source closed the connection".into())),
             Ok(n) => got += n,
             Err(error) => return Err((got, error.to_string())),
@@ -388,10 +381,10 @@ impl PendingRange {
 
     async fn read_fixed<const N: usize>(
         &self,
-        reader: &mut LowWaterReader,
+        connection: &mut TargetConnection,
     ) -> Result<[u8; N], BulkError> {
         let mut bytes = [0; N];
-        let filled = fill(reader, &mut bytes, &Cell::default()).await;
+        let filled = fill(connection, &mut bytes, &Cell::default()).await;
         filled.map_err(|(_, message)| self.interrupted(0, message))?;
         Ok(bytes)
     }
@@ -399,12 +392,12 @@ impl PendingRange {
     /// Also returns whether the announced bytes lie below the high-watermark.
     async fn read_response(
         &self,
-        reader: &mut LowWaterReader,
+        connection: &mut TargetConnection,
     ) -> Result<(Response, bool), BulkError> {
-        let bytes: [u8; RESPONSE_BYTES] = self.read_fixed(reader).await?;
+        let bytes: [u8; RESPONSE_BYTES] = self.read_fixed(connection).await?;
         let (response, flags) = Response::decode_with(&bytes)?;
         if flags.wants_receipts {
-            reader.receipts.begin();
+            connection.begin_receipts();
         }
 
         let fits = match response.status {
@@ -422,11 +415,11 @@ impl PendingRange {
     /// The piece that a response announces. Its segment is named in bytes that follow the header.
     async fn read_place(
         &self,
-        reader: &mut LowWaterReader,
+        connection: &mut TargetConnection,
         response: &Response,
         is_below_hwm: bool,
     ) -> Result<Piece, BulkError> {
-        let place: [u8; PLACE_BYTES] = self.read_fixed(reader).await?;
+        let place: [u8; PLACE_BYTES] = self.read_fixed(connection).await?;
         let piece = Piece::decode(response.from, response.len, is_below_hwm, &place)?;
         match piece.len.saturating_add(piece.rest) <= self.rest {
             true => Ok(piece),

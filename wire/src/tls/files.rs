@@ -3,7 +3,7 @@
 //!
 //! Files that do not fit together, as in the middle of a renewal, never replace ones that work.
 
-use super::provider::provider;
+use super::provider::{is_portable_key, provider};
 use super::verify::{CertificateRejection, Side, move_leaf_to_front, verify};
 use super::{CA_FILE, File, TlsError, TlsMode, files_of};
 use narad_core::access::Principal;
@@ -171,7 +171,8 @@ fn read(dir: &Path, holder: &Principal) -> Result<Vec<File>, TlsError> {
 pub fn signing_key(file: &File) -> Result<Arc<dyn SigningKey>, TlsError> {
     let provider = provider().map_err(|why| file.error(why))?;
     let key = provider.key_provider.load_private_key(file.key()?);
-    key.map_err(|_| {
+    let key = key.ok().filter(|key| is_portable_key(&**key));
+    key.ok_or_else(|| {
         file.error("the key is not RSA of 2048 to 4096 bits, ECDSA on P-256 or P-384, or Ed25519")
     })
 }

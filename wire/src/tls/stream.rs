@@ -56,24 +56,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
     /// # Errors
     /// A readable explanation of why the handshake failed.
     pub async fn dial(tls: &Tls, stream: S) -> io::Result<Self> {
-        Self::client_handshake_buffered(tls, stream, READ_BUFFER_BYTES).await
-    }
-
-    pub(crate) async fn client_handshake_buffered(
-        tls: &Tls,
-        stream: S,
-        buffer_bytes: usize,
-    ) -> io::Result<Self> {
         let shaken = TlsConnector::from(tls.current().client.clone()).connect(
-            super::verify::shared_tls_server_name(),
-            BufReader::with_capacity(buffer_bytes, stream),
+            super::shared_tls_server_name(),
+            BufReader::with_capacity(READ_BUFFER_BYTES, stream),
         );
-        let shaken = shaken.await.map_err(|error| match error.kind() {
-            io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => {
-                io::Error::other(NO_TLS)
-            }
-            _ => explain_tls_error(error),
-        })?;
+        let shaken = shaken.await.map_err(explain_handshake_error)?;
         Ok(Self::Tls(Box::new(shaken.into())))
     }
 
@@ -203,6 +190,14 @@ const NO_TLS: &str = "the other side does not speak TLS";
 #[derive(Debug, thiserror::Error)]
 #[error("{}", words(.0))]
 struct Explained(rustls::Error);
+
+/// Explains why a client's handshake has failed. A server without TLS hangs up on it.
+pub(crate) fn explain_handshake_error(error: io::Error) -> io::Error {
+    match error.kind() {
+        io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => io::Error::other(NO_TLS),
+        _ => explain_tls_error(error),
+    }
+}
 
 pub(crate) fn explain_tls_error(error: io::Error) -> io::Error {
     let inner = error.get_ref();

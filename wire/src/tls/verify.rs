@@ -169,12 +169,9 @@ pub fn verify(
         Side::Server => KeyUsage::server_auth(),
         Side::Client => KeyUsage::client_auth(),
     };
-    // Without a provider no signature is valid.
-    let algorithms = super::provider::provider()
-        .map(|provider| provider.signature_verification_algorithms.all)
-        .unwrap_or_default();
+    let algorithms = super::provider::portable_signature_algorithms();
     let refusal = |anchors, intermediates| {
-        leaf.verify_for_usage(algorithms, anchors, intermediates, now, usage, None, None)
+        leaf.verify_for_usage(&algorithms, anchors, intermediates, now, usage, None, None)
             .err()
     };
 
@@ -221,6 +218,6 @@ pub(super) fn move_leaf_to_front(
     })
 }
 
-pub(super) fn shared_tls_server_name() -> ServerName<'static> {
+pub(crate) fn shared_tls_server_name() -> ServerName<'static> {
     ServerName::try_from(NODE_NAME).expect("a DNS name")
 }

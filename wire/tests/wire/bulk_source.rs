@@ -4,8 +4,10 @@
 
 use narad_core::ids::{Epoch, MoveId, Offset, PartitionIndex, PartitionKey, TopicId};
 use narad_core::manifest::SegmentId;
+use narad_wire::bulk::header::{REQUEST_BYTES, Response};
 use narad_wire::bulk::{
-    BulkError, BulkOptions, BulkServer, BulkStatus, BulkStream, RangeRequest, SessionTable,
+    BulkError, BulkOptions, BulkServer, BulkStatus, BulkStream, BulkTls, OnUnauthenticated,
+    RangeRequest, SessionTable,
 };
 use rand::prelude::{RngCore, SeedableRng, StdRng};
 use std::fs::File;
@@ -73,13 +75,23 @@ pub struct Source {
 
 impl Source {
     pub fn start(name: &str, change: impl FnOnce(&mut BulkOptions)) -> Self {
+        Self::start_secure(name, None, change)
+    }
+
+    pub fn start_secure(
+        name: &str,
+        tls: Option<(BulkTls, OnUnauthenticated)>,
+        change: impl FnOnce(&mut BulkOptions),
+    ) -> Self {
         let dir = dir(name);
         let sessions = Arc::new(SessionTable::new());
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let addr = listener.local_addr().unwrap().to_string();
         let mut options = BulkOptions::new(&dir);
         change(&mut options);
-        let server = BulkServer::start(listener, sessions.clone(), options).unwrap();
+        let admit = Arc::new(|_: &std::net::TcpStream| true);
+        let server =
+            BulkServer::start_secure(listener, sessions.clone(), options, tls, admit).unwrap();
         Self {
             dir,
             sessions,
@@ -108,7 +120,11 @@ impl Source {
 }
 
 pub async fn copy(addr: &str, base: u64, len: u64, range_len: u64) -> Vec<u8> {
-    let mut stream = BulkStream::connect(addr).await.unwrap();
+    let stream = BulkStream::connect(addr).await.unwrap();
+    download(stream, base, len, range_len).await
+}
+
+pub async fn download(mut stream: BulkStream, base: u64, len: u64, range_len: u64) -> Vec<u8> {
     let mut out = Vec::new();
     let mut buf = vec![0; 300 << 10];
     let mut asked = 0;
@@ -148,9 +164,34 @@ pub async fn refused(stream: &mut BulkStream, request: RangeRequest) -> (BulkSta
 pub fn answer_to_garbage(addr: &str) -> Vec<u8> {
     let mut raw = std::net::TcpStream::connect(addr).unwrap();
     raw.set_read_timeout(Some(crate::common::PATIENCE)).unwrap();
-    raw.write_all(&[0xaa; narad_wire::bulk::header::REQUEST_BYTES])
-        .unwrap();
+    raw.write_all(&[0xaa; REQUEST_BYTES]).unwrap();
     let mut answer = Vec::new();
     raw.read_to_end(&mut answer).unwrap();
     answer
+}
+
+fn with_crc(bytes: &[u8]) -> Vec<u8> {
+    [bytes, &crc32c::crc32c(bytes).to_le_bytes()].concat()
+}
+
+/// Reads a request, and answers it as a source would, with one piece whose bytes `write` sends.
+pub fn answer_with_piece<S: Read + Write>(stream: &mut S, write: impl FnOnce(&mut S)) {
+    let mut asked = [0; REQUEST_BYTES];
+    stream.read_exact(&mut asked).unwrap();
+    let (request, crc) = RangeRequest::decode(&asked).unwrap();
+
+    let response = Response {
+        status: BulkStatus::Ok,
+        request_crc: crc,
+        from: request.from,
+        len: request.len,
+        durable_len: request.len,
+    };
+    stream.write_all(&response.encode()).unwrap();
+    let place = [request.segment.base.0, request.segment.epoch.0, 0];
+    stream
+        .write_all(&with_crc(&place.map(u64::to_le_bytes).concat()))
+        .unwrap();
+    write(stream);
+    stream.write_all(&with_crc(&[0; 16])).unwrap();
 }

@@ -3,9 +3,10 @@
 //! Invariants: a closed session, a silent side, a full server and a stop all end a
 //! stream with a typed error, and no thread stays behind.
 
-use crate::bulk_source::{MOVE, Source, answer_to_garbage, bytes, copy, key, range, refused};
+use crate::bulk_source::{
+    MOVE, Source, answer_to_garbage, answer_with_piece, bytes, copy, key, range, refused,
+};
 use crate::common::{join, run, until};
-use narad_wire::bulk::header::{REQUEST_BYTES, Response};
 use narad_wire::bulk::{BulkError, BulkStatus, BulkStream, RangeRequest};
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -73,10 +74,6 @@ fn idle_streams_end_at_both_sides() {
     source.end();
 }
 
-fn with_crc(bytes: &[u8]) -> Vec<u8> {
-    [bytes, &crc32c::crc32c(bytes).to_le_bytes()].concat()
-}
-
 /// A source that answers one request with one piece, which it writes with pauses; where it listens.
 fn slow_source(
     bytes: Vec<u8>,
@@ -88,27 +85,12 @@ fn slow_source(
 
     let source = std::thread::spawn(move || {
         let (mut stream, _) = listener.accept().unwrap();
-        let mut asked = [0; REQUEST_BYTES];
-        stream.read_exact(&mut asked).unwrap();
-        let (request, crc) = RangeRequest::decode(&asked).unwrap();
-
-        let response = Response {
-            status: BulkStatus::Ok,
-            request_crc: crc,
-            from: request.from,
-            len: request.len,
-            durable_len: request.len,
-        };
-        stream.write_all(&response.encode()).unwrap();
-        let place = [request.segment.base.0, request.segment.epoch.0, 0];
-        stream
-            .write_all(&with_crc(&place.map(u64::to_le_bytes).concat()))
-            .unwrap();
-        for part in bytes.chunks(piece) {
-            stream.write_all(part).unwrap();
-            std::thread::sleep(pause);
-        }
-        stream.write_all(&with_crc(&[0; 16])).unwrap();
+        answer_with_piece(&mut stream, |stream| {
+            for part in bytes.chunks(piece) {
+                stream.write_all(part).unwrap();
+                std::thread::sleep(pause);
+            }
+        });
 
         // The stream stays open, so its end cannot be what wakes the reader.
         let _ = stream.read(&mut [0]);

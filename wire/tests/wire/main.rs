@@ -6,6 +6,7 @@ mod bulk_affinity;
 mod bulk_lending;
 mod bulk_source;
 mod bulk_streams;
+mod bulk_tls;
 mod client;
 mod close;
 mod common;

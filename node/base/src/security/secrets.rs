@@ -46,7 +46,7 @@ pub fn new_token(user: &str) -> (Secret, Secret) {
 }
 
 fn token_hash(token: &str) -> String {
-    let digest = ring::digest::digest(&ring::digest::SHA256, token.as_bytes());
+    let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, token.as_bytes());
     format!(
         "{TOKEN_HASH_PREFIX}{}",
         BASE64_URL_SAFE_NO_PAD.encode(digest)

@@ -3,8 +3,8 @@
 //! Invariants: a wrong password always costs the slow hash, so guessing gets no faster. Nothing is
 //! kept but a digest in memory, under a key that ends with the process.
 
+use aws_lc_rs::hmac;
 use narad_core::access::Secret;
-use ring::hmac;
 use std::collections::HashMap;
 use subtle::ConstantTimeEq;
 

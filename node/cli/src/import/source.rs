@@ -154,8 +154,7 @@ impl ImportSourceClient {
         let password = std::env::var("NARAD_FROM_PASSWORD").unwrap_or_default();
         // ureq's default provider would add a second crypto library. An error only means that a
         // provider is installed already.
-        #[allow(deprecated, reason = "the provider that nodes use")]
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
 
         let config = ureq::Agent::config_builder()
             .http_status_as_error(false)

@@ -46,7 +46,7 @@ pub(super) struct ImportPartitionWriter<'a> {
 }
 
 fn digest(record: &Record) -> String {
-    let mut sum = ring::digest::Context::new(&ring::digest::SHA256);
+    let mut sum = aws_lc_rs::digest::Context::new(&aws_lc_rs::digest::SHA256);
     let key = record.key.as_deref().unwrap_or_default();
     sum.update(&record.time.0.to_le_bytes());
     sum.update(&(key.len() as u64).to_le_bytes());

@@ -63,6 +63,12 @@ fn a_large_partition_moves_from_a_new_node_to_an_old_one() {
     move_with_lending("n2");
 }
 
+#[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
+fn encrypted_copies_pass_between_an_old_node_and_a_new_one() {
+    crate::security::encrypted_copies::move_there_and_back(Some(&program(LAST)));
+}
+
 fn move_with_lending(old: &str) {
     let cluster = mixed_pair("mixed-lending", LAST, old);
     let source = &cluster.nodes[0];

@@ -143,6 +143,7 @@ fn an_unfit_certificate_is_refused_with_its_reason_and_replaces_nothing() {
         ),
         (format!("{NAMES} {CA}"), "CA:FALSE"),
         (format!("{NAMES} -sha1"), "SHA-1"),
+        (format!("{NAMES} -sha512"), "unsupported kind"),
         (
             format!("{NAMES} -addext 1.2.3.4=critical,DER:05:00"),
             "critical extension",
@@ -174,6 +175,7 @@ fn an_unfit_certificate_is_refused_with_its_reason_and_replaces_nothing() {
             "name constraints",
         ),
         ("-addext basicConstraints=CA:FALSE".into(), "lacks CA:TRUE"),
+        (format!("{CA} -pkeyopt ec_paramgen_curve:P-521"), "P-521"),
     ] {
         company.make("middle", "root", &options);
         company.make("leaf", "middle", NAMES);
