@@ -350,7 +350,7 @@ fn a_source_sends_on_across_key_updates() {
         stream.write_all(&request).unwrap();
         let mut answer = vec![0; PIECE_HEADER_BYTES + RANGE_BYTES + TRAILER_BYTES];
         stream.read_exact(&mut answer).unwrap();
-        copied.extend(&answer[PIECE_HEADER_BYTES..][..RANGE_BYTES]);
+        copied.extend_from_slice(&answer[PIECE_HEADER_BYTES..][..RANGE_BYTES]);
     }
 
     assert!(copied == content);
