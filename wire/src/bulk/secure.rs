@@ -204,7 +204,11 @@ impl BulkTls {
                                 start(channel);
                             }
                             Ok(Err(error)) => on_unauthenticated(peer_addr, Some(error)),
-                            Err(_timed_out) => {}
+                            Err(_timed_out) => {
+                                let why = format!("the handshake took over {deadline:?}");
+                                let error = io::Error::new(io::ErrorKind::TimedOut, why);
+                                on_unauthenticated(peer_addr, Some(error));
+                            }
                         }
                     }));
                 }

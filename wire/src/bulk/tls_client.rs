@@ -4,8 +4,8 @@
 //! reads large pieces into a buffer of its own, where rustls decrypts them. It then knows how many
 //! bytes are missing, and sleeps until they are there. All records are rustls's work.
 //!
-//! Invariants: only bytes of authentic records are returned, in order and once; between calls the
-//! buffer holds no whole record; the low-water mark is never above the bytes that must still come.
+//! Invariants: only bytes of authentic records are returned, in order and once; between calls
+//! rustls has seen every whole record; the low-water mark is never above the bytes that must come.
 
 use super::low_water::LowWaterSocket;
 use crate::limits::BULK_WAKE_BYTES;
@@ -91,8 +91,8 @@ impl TlsClient {
         self.send_outgoing().await
     }
 
-    /// Reads some bytes, and returns 0 if the node has closed. The node must be about to send enough
-    /// to fill `into`, or the read is late. Cancel safe.
+    /// Reads some bytes, and returns 0 if the node has closed. The node must be about to send
+    /// enough to fill `into`, or the read is late. Cancel safe.
     ///
     /// # Errors
     /// The socket's error, or that a record is not the next one that the node has sent.

@@ -202,9 +202,13 @@ fn identity(
     }
 
     let identity = CertifiedKey::new(chain, signing_key(key)?);
-    identity
-        .keys_match()
-        .map_err(|_| key.error("the key does not belong to the certificate"))?;
+    // The two are compared byte for byte, so another encoding of the same key differs too.
+    identity.keys_match().map_err(|_| {
+        key.error(
+            "the key does not belong to the certificate, or that has it in an unsupported form: \
+             compressed, or without the curve's name",
+        )
+    })?;
     Ok(identity)
 }
 

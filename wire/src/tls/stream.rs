@@ -185,16 +185,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Stream<S> {
 }
 
 const NO_TLS: &str = "the other side does not speak TLS";
+const HUNG_UP: &str = "the other side does not speak TLS, or the handshake was too slow for it";
 
 /// A TLS error in an operator's words.
 #[derive(Debug, thiserror::Error)]
 #[error("{}", words(.0))]
 struct Explained(rustls::Error);
 
-/// Explains why a client's handshake has failed. A server without TLS hangs up on it.
+/// Explains why a client's handshake has failed.
 pub(crate) fn explain_handshake_error(error: io::Error) -> io::Error {
     match error.kind() {
-        io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => io::Error::other(NO_TLS),
+        io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => io::Error::other(HUNG_UP),
         _ => explain_tls_error(error),
     }
 }

@@ -15,6 +15,7 @@ use rustls::{ServerConfig, SupportedCipherSuite, Tls13CipherSuite};
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::Arc;
+use std::sync::mpsc::Receiver;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -264,14 +265,31 @@ fn a_reader_is_not_woken_for_every_record() {
     assert!(woken * 3 <= RECORDS, "{woken} times for {RECORDS} records");
 }
 
-#[test]
-fn a_source_of_another_authority_is_refused_and_learns_why() {
+/// A source, and its reasons for refusing callers.
+fn source_with_refusals(name: &str) -> (Source, Receiver<String>) {
     let (report, reports) = std::sync::mpsc::channel();
     let on_refusal = move |_, error: Option<std::io::Error>| {
         report.send(error.unwrap().to_string()).unwrap();
     };
-    let theirs = (node_tls("tls-theirs"), Arc::new(on_refusal) as _);
-    let source = Source::start_secure("tls-foreign", Some(theirs), |_| {});
+    let tls = (node_tls(name), Arc::new(on_refusal) as _);
+    (Source::start_secure(name, Some(tls), |_| {}), reports)
+}
+
+#[test]
+fn a_source_reports_a_handshake_that_stalls() {
+    let (source, reports) = source_with_refusals("tls-stalled");
+    let mut caller = TcpStream::connect(&source.addr).unwrap();
+
+    caller.write_all(&[0x16, 0x03, 0x01]).unwrap();
+
+    let reason = reports.recv_timeout(crate::common::PATIENCE).unwrap();
+    assert_eq!(reason, "the handshake took over 2s");
+    source.end();
+}
+
+#[test]
+fn a_source_of_another_authority_is_refused_and_learns_why() {
+    let (source, reports) = source_with_refusals("tls-theirs");
     let ours = node_tls("tls-ours");
 
     let connecting = BulkStream::connect_secure(&source.addr, Some(&ours));
