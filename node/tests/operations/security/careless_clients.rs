@@ -46,6 +46,20 @@ struct Habit {
     bytes: Vec<u8>,
 }
 
+fn endless_polls() -> Habit {
+    let polls = calls(1_024, 2, |params| {
+        let mut params = params.init_as::<node::consume_params::Builder<'_>>();
+        params.set_topic("bad.empty");
+        params.set_wait_ms(60_000);
+    });
+    Habit {
+        user: "bad2",
+        is_http: false,
+        connections: 4,
+        bytes: polls,
+    }
+}
+
 fn habits() -> Vec<Habit> {
     let acks = calls(100, 3, |params| {
         let mut params = params.init_as::<node::ack_params::Builder<'_>>();
@@ -56,11 +70,6 @@ fn habits() -> Vec<Habit> {
         let mut params = params.init_as::<node::replay_params::Builder<'_>>();
         params.set_topic("bad.big");
         params.set_max_bytes(4 << 20);
-    });
-    let polls = calls(1_024, 2, |params| {
-        let mut params = params.init_as::<node::consume_params::Builder<'_>>();
-        params.set_topic("bad.empty");
-        params.set_wait_ms(60_000);
     });
 
     let half_a_call = [&[0, 0, 0, 0, 0, 0, 8, 0], &vec![0; 4_000_000][..]].concat();
@@ -76,7 +85,6 @@ fn habits() -> Vec<Habit> {
     let all = [
         ("bad1", false, 2, acks),
         ("bad1", false, 20, replays),
-        ("bad2", false, 4, polls),
         ("bad2", false, 20, half_a_call),
         ("bad2", true, 20, upload.clone()),
         ("idle", true, 20, upload),
@@ -173,6 +181,12 @@ fn bad_neighbours(scale: usize) {
 
     let is_over = AtomicBool::new(false);
     let secure = &secure;
+    let node = &secure.cluster.nodes[0];
+    let metrics = || node.http("GET", "/metrics").unwrap().1;
+    let was_short = |share: &str| {
+        let series = format!("narad_memory_shortages_total{{share=\"{share}\"}} ");
+        !metrics().split_once(&series).unwrap().1.starts_with('0')
+    };
     let jobs = std::thread::scope(|scope| {
         let worker = scope.spawn(|| {
             let turns = std::iter::repeat_with(|| work(secure, &token));
@@ -181,6 +195,11 @@ fn bad_neighbours(scale: usize) {
                 .count()
         });
         let neighbours = scope.spawn(|| {
+            // The polls go first: once their user's other calls fill its share of requests, the
+            // node reads no more of them.
+            let _pollers = indulge(secure, &endless_polls(), scale);
+            wait_for("a shortage of polls", || was_short("polls").then_some(()));
+
             let start = |habit| scope.spawn(move || indulge(secure, &habit, scale));
             let neighbours: Vec<_> = habits().into_iter().map(start).collect();
             for partition in 0..partitions {
@@ -198,17 +217,11 @@ fn bad_neighbours(scale: usize) {
         is_over.store(true, Ordering::Relaxed);
         ended.and(worker.join()).unwrap()
     });
-    let node = &secure.cluster.nodes[0];
     let peak = crate::peak_bytes(node.pid());
     println!("peak: {} MiB, beside {jobs} rounds of jobs", peak >> 20);
     assert!(jobs > 0 && peak <= BUDGET_BYTES / 5 * 6);
-    let metrics = || node.http("GET", "/metrics").unwrap().1;
     for share in ["requests", "answers", "polls"] {
-        let series = format!("narad_memory_shortages_total{{share=\"{share}\"}} ");
-        assert!(
-            !metrics().split_once(&series).unwrap().1.starts_with('0'),
-            "{share}"
-        );
+        assert!(was_short(share), "{share}");
         // Whatever the connections held is returned.
         let series = format!("narad_memory_used_bytes{{share=\"{share}\"}} ");
         wait_for(&series, || {
