@@ -1,5 +1,6 @@
 // Failover behind host names and balancers. outages.test.mjs runs this on its three nodes.
 import assert from "node:assert/strict";
+import { AsyncLocalStorage } from "node:async_hooks";
 import dns from "node:dns";
 import { setImmediate as nextTurn } from "node:timers/promises";
 import { Queue } from "narad";
@@ -14,10 +15,21 @@ function refuse(outgoing, status, error) {
   return outgoing.writeHead(status, { "content-type": "application/json" }).end(body);
 }
 
-/** Returns a function that fires the latest timer of this length. */
+/**
+ * Returns a function that fires the latest timer of this length that the calling test has caused.
+ * The connections of earlier tests live on, and set such timers too.
+ */
 function watchTimers(t, ms) {
-  const { mock } = t.mock.method(globalThis, "setTimeout");
-  return () => mock.calls.findLast((call) => call.arguments[1] === ms).arguments[0]();
+  const context = new AsyncLocalStorage();
+  context.enterWith(t);
+
+  const real = setTimeout;
+  const callbacks = [];
+  t.mock.method(globalThis, "setTimeout", (callback, delayMs, ...rest) => {
+    if (delayMs === ms && context.getStore() === t) callbacks.push(callback);
+    return real(callback, delayMs, ...rest);
+  });
+  return () => callbacks.at(-1)();
 }
 
 export async function testNames(t, nodes) {
