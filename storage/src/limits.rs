@@ -148,9 +148,9 @@ pub const GATHER_PIECES_MAX: usize = 1024;
 /// leaks their memory. A working disk finishes sooner.
 pub const GATHER_SHUTDOWN_POLLS: u32 = 30_000;
 
-/// The step of a batch's running checksum: small enough to be in the CPU cache after the copy, and
-/// three streams of 8 KiB, the largest step of the `crc32c` crate. Steps of 24 KiB reached 28 GB/s,
-/// steps of 32 KiB 23 GB/s.
+/// The step of a batch's running checksum: small enough to be in the CPU cache after the copy. It
+/// is three streams of 8 KiB, the largest step of the `crc32c` crate, which a processor without
+/// carry-less multiplication uses.
 pub const CRC_STEP_BYTES: usize = 24 << 10;
 
 /// Appends that wait in memory for one log, in bytes; more are refused as busy.
