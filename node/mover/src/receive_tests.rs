@@ -107,8 +107,15 @@ impl SourceNode {
         let sessions = Arc::new(SessionTable::new());
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let addr = listener.local_addr().expect("an address").to_string();
-        let server = BulkServer::start(listener, sessions.clone(), BulkOptions::new(root))
-            .expect("bulk server");
+        let options = BulkOptions::new(root);
+        let server = BulkServer::start(
+            listener,
+            sessions.clone(),
+            options,
+            None,
+            Arc::new(|_| true),
+        )
+        .expect("bulk server");
         sessions.open(KEY, MOVE, TOKEN).expect("room for a session");
         Self {
             log,

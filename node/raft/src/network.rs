@@ -28,6 +28,7 @@ use futures::future::{Either, LocalBoxFuture, select};
 use futures::stream::LocalBoxStream;
 use futures::{FutureExt, Stream, StreamExt};
 use narad_core::backoff::Doubling;
+use narad_storage::format::crc;
 use openraft::error::{
     NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable,
 };
@@ -252,7 +253,7 @@ impl PeerClient {
             session: rand::rng().random(),
             offset: 0,
             total: data.len() as u64,
-            crc: crc32c::crc32c(data),
+            crc: crc::of(data),
         };
 
         loop {

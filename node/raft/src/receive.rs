@@ -17,6 +17,7 @@ use super::wire::{
     ReadIndexReply, decode_chunk, from_bytes, to_bytes,
 };
 use crate::node::Arriving;
+use narad_storage::format::crc;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::{AppendEntriesRequest, SnapshotResponse, VoteRequest};
 
@@ -220,7 +221,7 @@ impl RaftNode {
         let Some(whole) = self.arriving().take() else {
             return Ok(ChunkReply::Restart);
         };
-        let found = crc32c::crc32c(&whole.data);
+        let found = crc::of(&whole.data);
         if found != header.crc {
             return Err(RaftHandleError::DamagedSnapshot {
                 found,

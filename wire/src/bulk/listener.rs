@@ -93,23 +93,11 @@ pub struct BulkServer {
 }
 
 impl BulkServer {
-    /// Serves `listener` from now on.
+    /// Serves the connections of `listener` that `admit` lets in, with optional TLS.
     ///
     /// # Errors
     /// When the accept thread cannot be started.
     pub fn start(
-        listener: TcpListener,
-        sessions: Arc<SessionTable>,
-        options: BulkOptions,
-    ) -> io::Result<Self> {
-        Self::start_secure(listener, sessions, options, None, Arc::new(|_| true))
-    }
-
-    /// Like [`Self::start`], with optional TLS, and only for the connections that `admit` lets in.
-    ///
-    /// # Errors
-    /// When the accept thread cannot be started.
-    pub fn start_secure(
         listener: TcpListener,
         sessions: Arc<SessionTable>,
         options: BulkOptions,

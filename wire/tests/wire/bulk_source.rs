@@ -90,8 +90,7 @@ impl Source {
         let mut options = BulkOptions::new(&dir);
         change(&mut options);
         let admit = Arc::new(|_: &std::net::TcpStream| true);
-        let server =
-            BulkServer::start_secure(listener, sessions.clone(), options, tls, admit).unwrap();
+        let server = BulkServer::start(listener, sessions.clone(), options, tls, admit).unwrap();
         Self {
             dir,
             sessions,

@@ -383,7 +383,7 @@ fn start_bulk(
         guard.is_none_or(|guard| guard.admits_to_bulk_port(stream, &metrics))
     });
 
-    let bulk = BulkServer::start_secure(
+    let bulk = BulkServer::start(
         listener,
         ctx.sessions.clone(),
         options,

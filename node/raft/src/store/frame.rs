@@ -5,6 +5,7 @@
 //! so a hole below that mark is known to be corruption.
 
 use crate::limits::MAX_ENTRY_BYTES;
+use narad_storage::format::crc;
 
 /// First bytes of a segment.
 pub(super) const SEGMENT_MAGIC: [u8; 8] = *b"NRDRAFTL";
@@ -84,15 +85,12 @@ impl SegmentHeader {
 }
 
 pub(super) fn header_crc(header: &[u8]) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c(&header[..12]), &header[16..HEADER_BYTES])
+    crc::append(crc::of(&header[..12]), &header[16..HEADER_BYTES])
 }
 
 pub(super) fn frame_crc(segment_id: u64, len: u32, marks: &[u8], payload: &[u8]) -> u32 {
-    let crc = crc32c::crc32c_append(
-        crc32c::crc32c(&segment_id.to_le_bytes()),
-        &len.to_le_bytes(),
-    );
-    crc32c::crc32c_append(crc32c::crc32c_append(crc, marks), payload)
+    let crc = crc::append(crc::of(&segment_id.to_le_bytes()), &len.to_le_bytes());
+    crc::append(crc::append(crc, marks), payload)
 }
 
 /// Bytes that a payload of `len` bytes takes in a segment.

@@ -10,6 +10,7 @@ use crate::limits::MAX_SNAPSHOT_BYTES;
 use crate::types::{Snapshot, SnapshotMeta};
 use futures::future::LocalBoxFuture;
 use glommio::io::OpenOptions;
+use narad_storage::format::crc;
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -74,7 +75,7 @@ impl Header {
 }
 
 fn header_crc(header: &[u8]) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c(&header[..12]), &header[16..HEADER_BYTES])
+    crc::append(crc::of(&header[..12]), &header[16..HEADER_BYTES])
 }
 
 fn decode(path: &Path, bytes: &[u8]) -> Result<Snapshot, StoreError> {
@@ -91,14 +92,14 @@ fn decode(path: &Path, bytes: &[u8]) -> Result<Snapshot, StoreError> {
 
     let meta = &bytes[HEADER_BYTES..meta_end];
     let data = &bytes[meta_end..];
-    if crc32c::crc32c(meta) != header.meta_crc {
+    if crc::of(meta) != header.meta_crc {
         return Err(StoreError::corrupt(
             path,
             HEADER_BYTES as u64,
             "the checksum of the snapshot's description is wrong",
         ));
     }
-    if crc32c::crc32c(data) != header.data_crc {
+    if crc::of(data) != header.data_crc {
         return Err(StoreError::corrupt(
             path,
             meta_end as u64,
@@ -216,9 +217,9 @@ impl SnapshotFile {
             let json = serde_json::to_vec(meta).expect("plain data serialises");
             let header = Header {
                 meta_len: json.len() as u32,
-                meta_crc: crc32c::crc32c(&json),
+                meta_crc: crc::of(&json),
                 data_len: bytes,
-                data_crc: crc32c::crc32c(data),
+                data_crc: crc::of(data),
             };
             let head = [&header.encode()[..], &json].concat();
 
