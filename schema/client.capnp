@@ -701,7 +701,7 @@ struct Move {
                            # roll_back: the flip was refused for good, the copy goes back into staging.
   bytesDone @6 :UInt64;
   bytesLeft @7 :UInt64;
-  bytesPerS @8 :UInt64;    # B of the latest pass, of all copying so far while passes are short; 0: none yet
+  bytesPerS @8 :UInt64;    # B of the latest seconds while it catches up, else of all its copying; 0: none yet
   writeBytesPerS @9 :UInt64;  # W of the source
   passes @10 :UInt32;
   converged @11 :Bool;

@@ -128,7 +128,6 @@ pub(super) fn build_move_view(progress: &MoveProgress, stats: &MoveIoStats<'_>) 
         .and_then(|assignment| assignment.target.as_ref())
         .filter(|target| target.move_id == progress.move_id);
     let elapsed_ms = micros_since(stats.began) / 1_000;
-    let measured_bytes_per_s = stats.copied.bytes_per_s();
 
     build_view!(MoveView {
         topic: topic.map_or_else(String::new, |topic| topic.name.0.clone()),
@@ -139,7 +138,8 @@ pub(super) fn build_move_view(progress: &MoveProgress, stats: &MoveIoStats<'_>) 
         phase: phase_name(progress.phase).into(),
         bytes_done: progress.bytes_done + stats.live_bytes,
         bytes_left: progress.bytes_left.saturating_sub(stats.live_bytes),
-        bytes_per_s: progress.bytes_per_s.unwrap_or(measured_bytes_per_s),
+        // Not the rate of the latest pass, whose bytes may have waited in the socket already.
+        bytes_per_s: stats.copied.bytes_per_s(),
         write_bytes_per_s: progress.write_bytes_per_s,
         passes: progress.passes,
         converged: progress.converged.unwrap_or(false),

@@ -202,6 +202,8 @@ struct EarlierViews<'a> {
     /// The metadata forgets these when the topic is deleted or the move ends.
     topic: String,
     manual: bool,
+    /// The bytes done and left when the copy was furthest.
+    furthest: (u64, u64),
 }
 
 impl<'a> EarlierViews<'a> {
@@ -212,6 +214,7 @@ impl<'a> EarlierViews<'a> {
             recent: RecentBottleneck::default(),
             topic: String::new(),
             manual: false,
+            furthest: (0, 0),
         }
     }
 }
@@ -265,6 +268,14 @@ fn current_view(
         if stats.live_bytes > 0 {
             base_view.last_error.clear();
         }
+    }
+
+    // A move that ends early drops the result of its last pass, and forgets a copy that it rolls
+    // back. Those bytes were copied all the same.
+    if base_view.bytes_done >= earlier.furthest.0 {
+        earlier.furthest = (base_view.bytes_done, base_view.bytes_left);
+    } else if progress.phase == MovePhase::Ended && stats.freeze.whole_us == 0 {
+        (base_view.bytes_done, base_view.bytes_left) = earlier.furthest;
     }
 
     let mut view = base_view;

@@ -6,6 +6,7 @@ mod cancelled_drains;
 mod client_pauses;
 pub(crate) mod drain_confirmation;
 mod drains;
+mod figures;
 mod leaving_nodes;
 pub(crate) mod lending;
 mod several_nodes;

@@ -89,8 +89,8 @@ pub struct MoveView {
     pub bytes_done: u64,
     /// Bytes that the move has yet to copy.
     pub bytes_left: u64,
-    /// Copy bandwidth in bytes/s, from the latest pass that was long enough to measure, or else
-    /// from all bytes so far; 0: nothing was copied yet.
+    /// Copy bandwidth in bytes/s, of the latest seconds while the move catches up, and else of all
+    /// its copying; 0: nothing was copied yet.
     pub bytes_per_s: u64,
     /// The rate at which the partition is written at the source, in bytes/s.
     pub write_bytes_per_s: u64,
