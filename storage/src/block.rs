@@ -70,7 +70,7 @@ fn direct_alignment(stat: &libc::statx) -> Option<u64> {
     is_told.then_some(stat.stx_dio_offset_align.into())
 }
 
-fn in_sysfs((major, minor): (u32, u32)) -> PathBuf {
+pub(crate) fn in_sysfs((major, minor): (u32, u32)) -> PathBuf {
     format!("/sys/dev/block/{major}:{minor}").into()
 }
 
@@ -102,7 +102,7 @@ fn of_device(device: &Path) -> Option<u64> {
 }
 
 /// A disk partition has no `queue` directory; its parent, the disk, has one.
-fn queue_setting(device: &Path, name: &str) -> Option<String> {
+pub(crate) fn queue_setting(device: &Path, name: &str) -> Option<String> {
     ["queue", "../queue"].into_iter().find_map(|queue| {
         let text = std::fs::read_to_string(device.join(queue).join(name)).ok()?;
         Some(text.trim().to_owned())

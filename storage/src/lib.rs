@@ -16,6 +16,7 @@ pub mod error;
 pub mod fault;
 mod files;
 pub mod format;
+pub mod hardware;
 pub mod layout;
 pub mod limits;
 pub mod log;

@@ -12,6 +12,7 @@ use narad_core::access::Operation;
 use narad_core::retention::{Retention, UNDELETABLE_ACKED_WARN_BYTES};
 use narad_shard::placed::ProducedRecordOutcome;
 use narad_shard::upkeep::describe::local_topic_stats;
+use narad_storage::hardware::Hardware;
 use narad_wire::error::WireFault;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -169,6 +170,7 @@ impl Api {
         Ok(json!({
             "settings": settings,
             "machine": machine,
+            "hardware": Hardware::of(&ctx.config.data_dir),
             "metrics": metrics,
             "log": narad_base::process::log::recent_lines(),
         }))
