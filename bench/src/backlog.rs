@@ -64,7 +64,6 @@ const KINDS: [(Kind, &str); 4] = [
 
 /// Runs everything.
 pub async fn run(args: &BacklogArgs, stop: &Stop) -> Result<BarReport, RigError> {
-    args.cluster.own_only()?;
     let machine = Machine::of(&args.cluster.dir);
     let cluster = Measured::start(&args.cluster, 1).await?;
     let mut bars = Vec::new();

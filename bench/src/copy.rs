@@ -59,7 +59,7 @@ pub struct CopyArgs {
     #[command(flatten)]
     #[allow(missing_docs)]
     pub link: LinkArgs,
-    /// Text whose lines become records (default: the sources that cargo has downloaded)
+    /// Text whose lines become records (default: random text)
     #[arg(long, value_name = "FILE")]
     pub input: Option<PathBuf>,
     /// Where copy.json, copy.txt and the plot go

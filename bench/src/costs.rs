@@ -188,7 +188,6 @@ async fn measure_rounds(args: &CostsArgs, stop: &Stop) -> Result<Runs, RigError>
 
 /// Runs everything; returns the report and its text.
 pub async fn run(args: &CostsArgs, stop: &Stop) -> Result<(String, BarReport), RigError> {
-    args.cluster.own_only()?;
     let machine = Machine::of(&args.cluster.dir);
 
     let mut runs = measure_rounds(args, stop).await?;

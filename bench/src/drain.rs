@@ -121,7 +121,6 @@ impl DrainArgs {
 /// # Errors
 /// [`RigError`], also when a record is lost.
 pub async fn run(args: &DrainArgs, stop: &Stop) -> Result<BarReport, RigError> {
-    args.cluster.own_only()?;
     let link = args.link.open(1 + RECEIVERS as usize)?;
 
     let mut args = args.clone();

@@ -73,10 +73,10 @@ pub struct FlowArgs {
     #[arg(long, default_value = "1GiB", value_parser = parse_bytes, value_name = "SIZE")]
     pub backlog: u64,
     /// Another narad program: compare the server's processor time a record with it, in turns
-    #[arg(long, value_name = "PATH", conflicts_with = "server")]
+    #[arg(long, value_name = "PATH")]
     pub baseline: Option<std::path::PathBuf>,
     /// Only the bars of SQS
-    #[arg(long, value_parser = ["SQS"], conflicts_with_all = ["server", "nodes", "bytes", "moving", "backlog", "baseline"])]
+    #[arg(long, value_parser = ["SQS"], conflicts_with_all = ["nodes", "bytes", "moving", "backlog", "baseline"])]
     pub only: Option<String>,
     /// Exit with 1 when a bar falls short
     #[arg(long)]
@@ -190,14 +190,8 @@ async fn over_rpc(
     figures: &mut Map<String, Value>,
     stop: &Stop,
 ) -> Result<Vec<Bar>, RigError> {
-    let sizes = if args.cluster.server.is_empty() {
-        args.nodes.clone()
-    } else {
-        vec![args.cluster.server.len()]
-    };
-
     let mut bars = Vec::new();
-    for (index, nodes) in sizes.into_iter().enumerate() {
+    for (index, nodes) in args.nodes.iter().copied().enumerate() {
         let cluster = Measured::start(&args.cluster, nodes).await?;
         let (ratios, told) = pairs(args, &cluster, nodes, stop).await?;
         figures.insert(format!("nodes_{nodes}"), told);
@@ -214,13 +208,13 @@ async fn over_rpc(
         figures.insert("baseline".into(), told);
     }
 
-    if args.backlog > 0 && args.cluster.server.is_empty() {
+    if args.backlog > 0 {
         let (more, told) = fan_out::measure(args, stop).await?;
         bars.extend(more);
         figures.insert("fan_out".into(), told);
     }
 
-    if args.moving > 0 && args.cluster.server.is_empty() {
+    if args.moving > 0 {
         let told = moving::measure(args, stop).await?;
         figures.insert("while_8_partitions_move".into(), told);
     }

@@ -22,10 +22,13 @@ use crate::lines::Lines;
 use crate::link::{Link, LinkArgs, default_with_rtt};
 use crate::report::machine::Machine;
 use crate::rig::bench_cluster::{ClusterArgs, Measured};
+use crate::rig::loan::{self, SUFFIX};
 use crate::rig::memory::MemoryDisk;
 use crate::rig::moves::{Mover, Route};
+use crate::rig::running;
 use crate::stop::Stop;
 use crate::units::parse_bytes;
+use narad_cli::{GlobalArgs, LoginArgs, stderr_line};
 pub(crate) use partition::Partition;
 use pauses::{Case, Size};
 use std::path::PathBuf;
@@ -77,7 +80,8 @@ pub struct FreezeArgs {
     /// Nodes of the cluster
     #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u8).range(2..=9))]
     pub nodes: u8,
-    /// A cluster that runs already, instead of one of its own: its addresses. Its throttle is set
+    /// A cluster that runs already, instead of one of its own: its addresses. Its throttle is set,
+    /// and its rebalancing paused, until the run ends
     #[arg(
         long,
         conflicts_with = "rtt",
@@ -140,7 +144,7 @@ pub struct FreezeArgs {
     /// Measure nothing but --cases
     #[arg(long, value_parser = ["cases"], conflicts_with_all = ["server", "rtt", "nodes", "ratios", "steered", "size", "bandwidth", "sizes", "segments", "leases", "waiting", "input"])]
     pub only: Option<String>,
-    /// Text whose lines become records (default: the sources that cargo has downloaded)
+    /// Text whose lines become records (default: random text)
     #[arg(long, value_name = "FILE")]
     pub input: Option<PathBuf>,
     /// Where freeze.json, freeze.txt and the plots go
@@ -152,6 +156,9 @@ pub struct FreezeArgs {
     /// Leave data and logs of the nodes in place
     #[arg(long)]
     pub keep: bool,
+    /// How to log in to --server
+    #[command(flatten)]
+    pub login: LoginArgs,
 }
 
 impl FreezeArgs {
@@ -201,19 +208,9 @@ fn cannot_replay(error: std::io::Error) -> RigError {
     cannot("replay the bare steps", "name another directory with --dir")(error)
 }
 
-/// Where cargo keeps the sources of dependencies.
-fn cargo_sources() -> Option<PathBuf> {
-    let home = std::env::var_os("CARGO_HOME").map(PathBuf::from);
-    let home = home.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".cargo")))?;
-    let mut found = std::fs::read_dir(home.join("registry/src")).ok()?;
-    found.find_map(|entry| Some(entry.ok()?.path()).filter(|path| path.is_dir()))
-}
-
 /// The text of the records.
 pub(crate) fn text_lines(named: Option<&PathBuf>) -> Result<Lines, RigError> {
-    let input = named.cloned().or_else(cargo_sources);
-    let why = "cargo has left no sources to read; name a text file with --input";
-    Lines::load(&input.ok_or_else(|| RigError::Failed(why.into()))?)
+    named.map_or_else(|| Ok(Lines::random()), |path| Lines::load(path))
 }
 
 /// Runs everything.
@@ -237,7 +234,6 @@ pub async fn run(args: &FreezeArgs, stop: &Stop) -> Result<Outcome, RigError> {
     let place = ClusterArgs {
         narad: args.narad.clone(),
         dir: disk,
-        server: args.server.clone(),
         keep: args.keep,
     };
     if args.only.is_some() {
@@ -248,23 +244,10 @@ pub async fn run(args: &FreezeArgs, stop: &Stop) -> Result<Outcome, RigError> {
     let lines = text_lines(args.input.as_ref())?;
     let pauses = pauses::measure(args, &place, stop).await?;
     let by_segments = segments::measure(args, &place, &lines, stop).await?;
-    let cluster = Measured::start_on(link, &place, count, &[]).await?;
-    let mover = Mover::new(cluster.servers(), stop).await?;
-
-    // The bare steps are those of this machine's disk and loopback: of no meaning beside nodes
-    // elsewhere.
-    let bare = cluster
-        .dir()
-        .filter(|_| link.is_none())
-        .map(bare::Bare::new);
-    let mut bare = bare.transpose().map_err(cannot_replay)?;
-
-    let measured = mover.borrow(async {
-        let jobs = jobs::measure(args, &mover, stop).await?;
-        Ok((all(args, link, &mover, &lines, &mut bare).await?, jobs))
-    });
-
-    let (mut points, jobs) = measured.await?;
+    let (mut points, jobs) = match args.server.is_empty() {
+        true => on_own_cluster(args, link, &place, &lines, stop).await?,
+        false => on_running_cluster(args, &lines, stop).await?,
+    };
     points.sort_by(|a, b| {
         (a.throttled, a.sibling, a.size)
             .cmp(&(b.throttled, b.sibling, b.size))
@@ -272,6 +255,59 @@ pub async fn run(args: &FreezeArgs, stop: &Stop) -> Result<Outcome, RigError> {
     });
     points.extend(by_segments);
     Ok(Outcome::new(args, link, machine, points, jobs, pauses))
+}
+
+type Measurements = (Vec<Point>, Option<jobs::Compared>);
+
+async fn on_own_cluster(
+    args: &FreezeArgs,
+    link: Option<&Link>,
+    place: &ClusterArgs,
+    lines: &Lines,
+    stop: &Stop,
+) -> Result<Measurements, RigError> {
+    let cluster = Measured::start_on(link, place, args.nodes.into(), &[]).await?;
+    let mover = Mover::new(cluster.servers(), stop).await?;
+    mover.take_over().await?;
+
+    // The bare steps are those of this machine's disk and loopback: of no meaning beside a link.
+    let bare = link.is_none().then(|| bare::Bare::new(cluster.dir()));
+    let bare = bare.transpose().map_err(cannot_replay)?;
+
+    let jobs = jobs::measure(args, &mover, stop).await?;
+    let mut points = by_size(args, &mover, lines, bare).await?;
+
+    if !args.is_limited_by_link() {
+        mover.throttle(Some((args.bandwidth, false))).await?;
+    }
+    let route = link.map_or(Route::Next, |_| Route::Follower);
+    points.extend(by_ratio(args, &mover, lines, route).await?);
+    Ok((points, jobs))
+}
+
+async fn on_running_cluster(
+    args: &FreezeArgs,
+    lines: &Lines,
+    stop: &Stop,
+) -> Result<Measurements, RigError> {
+    let global = GlobalArgs {
+        server: args.server.clone(),
+        json: false,
+        timeout: None,
+        login: args.login.clone(),
+    };
+    let mover = running::connect(&global, stop).await?;
+    loan::recover(mover.servers.next()).await?;
+
+    let measuring = loan::borrow(&mover, async |loan| {
+        let jobs = jobs::measure(args, &mover, stop).await?;
+        let mut points = by_size(args, &mover, lines, None).await?;
+
+        loan.throttle(args.bandwidth).await?;
+        points.extend(by_ratio(args, &mover, lines, Route::Next).await?);
+        Ok((points, jobs))
+    });
+    measuring.await
 }
 
 /// The partitions that are moved at a given B.
@@ -282,7 +318,7 @@ fn at_bandwidth<'a>(
     route: Route,
 ) -> Vec<Partition<'a>> {
     let new = |name: &str, at: usize, ratio: f64| {
-        let topic = format!("freeze-{name}-{at}");
+        let topic = format!("freeze-{name}-{at}{SUFFIX}");
         Partition::new(mover, lines, topic, args.size, ratio, args.b()).by(route)
     };
     let ratios = args.ratios.iter().enumerate();
@@ -295,27 +331,35 @@ fn at_bandwidth<'a>(
     all
 }
 
-async fn all(
+async fn by_size(
     args: &FreezeArgs,
-    link: Option<&Link>,
     mover: &Mover,
     lines: &Lines,
-    bare: &mut Option<bare::Bare>,
+    mut bare: Option<bare::Bare>,
 ) -> Result<Vec<Point>, RigError> {
     let mut points = Vec::new();
     let mut sizes: Vec<Partition<'_>> = args
         .sizes
         .iter()
         .enumerate()
-        .map(|(at, size)| Partition::new(mover, lines, format!("freeze-size-{at}"), *size, 0.0, 0))
+        .map(|(at, size)| {
+            Partition::new(
+                mover,
+                lines,
+                format!("freeze-size-{at}{SUFFIX}"),
+                *size,
+                0.0,
+                0,
+            )
+        })
         .collect();
     for round in 0..args.moves {
-        eprintln!("freeze: sizes, round {} of {}", round + 1, args.moves);
+        stderr_line!("freeze: sizes, round {} of {}", round + 1, args.moves);
         for partition in &mut sizes {
             partition.one_move().await?;
             // Its old copy is being given back to the disk, which is no part of either side.
             glommio::timer::sleep(REST).await;
-            if let Some(bare) = bare {
+            if let Some(bare) = &mut bare {
                 partition.bare(typical(bare).await.map_err(cannot_replay)?);
             }
         }
@@ -323,14 +367,19 @@ async fn all(
     for partition in sizes {
         points.push(partition.end().await?);
     }
+    Ok(points)
+}
 
-    if !args.is_limited_by_link() {
-        mover.throttle(Some((args.bandwidth, false))).await?;
-    }
-    let route = link.map_or(Route::Next, |_| Route::Follower);
+async fn by_ratio(
+    args: &FreezeArgs,
+    mover: &Mover,
+    lines: &Lines,
+    route: Route,
+) -> Result<Vec<Point>, RigError> {
+    let mut points = Vec::new();
     let mut ratios = at_bandwidth(args, mover, lines, route);
     for round in 0..args.moves {
-        eprintln!("freeze: W/B, round {} of {}", round + 1, args.moves);
+        stderr_line!("freeze: W/B, round {} of {}", round + 1, args.moves);
         for partition in &mut ratios {
             partition.one_move().await?;
         }

@@ -1,9 +1,10 @@
 //! Measures and checks a running cluster from outside, as any client sees it.
 //!
-//! Invariants: it imports nothing of the node; figures come from histograms of every
+//! Invariants: it imports nothing of the server; figures come from histograms of every
 //! sample; a run that loses a record fails.
 
 pub mod backlog;
+pub mod cluster;
 pub mod copy;
 pub mod costs;
 pub mod cpu;

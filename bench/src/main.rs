@@ -3,8 +3,11 @@
 //! Invariants: 0 when the run is good, 1 when a record is lost or the run failed, 2
 //! for wrong usage.
 
-use clap::{Parser, Subcommand};
+use clap::error::ErrorKind;
+use clap::parser::ValueSource;
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use narad_bench::backlog::{self, BacklogArgs};
+use narad_bench::cluster::{self, ClusterRunArgs};
 use narad_bench::copy::{self, CopyArgs};
 use narad_bench::costs::{self, CostsArgs};
 use narad_bench::drain::{self, DrainArgs};
@@ -49,6 +52,8 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// Measure a running cluster by real moves: syncs, bandwidth, freezes and drains
+    Cluster(ClusterRunArgs),
     /// Load on a running cluster, with proof by content that nothing is lost
     Check(CheckCommand),
     /// Freeze of moves against W/B and size, on a cluster of its own
@@ -92,7 +97,7 @@ enum Command {
 
 fn main() -> ExitCode {
     narad_storage::memory::keep_freed();
-    let cli = Cli::parse();
+    let cli = parse();
     let stop = Stop::install();
 
     if matches!(cli.command, Command::Echo { bare: true }) {
@@ -100,6 +105,24 @@ fn main() -> ExitCode {
     }
 
     execute("narad-bench", run(cli, &stop))
+}
+
+/// Exits on wrong usage.
+fn parse() -> Cli {
+    let mut command = Cli::command();
+    let matches = command.get_matches_mut();
+
+    // clap's `requires` would also refuse the login variables, which are meant for other commands.
+    if let Some(freeze) = matches.subcommand_matches("freeze")
+        && freeze.value_source("LoginArgs") == Some(ValueSource::CommandLine)
+        && !freeze.contains_id("server")
+    {
+        let why = "freeze takes options for the login only with --server";
+        command
+            .error(ErrorKind::MissingRequiredArgument, why)
+            .exit();
+    }
+    Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
 }
 
 /// Runs a command and prints its result. Returns whether the run is good.
@@ -111,6 +134,7 @@ async fn run(cli: Cli, stop: &Stop) -> Result<bool, Box<dyn Error>> {
     let with = |text: fn(&BarReport) -> String, report| (text(&report), report);
 
     Ok(match &cli.command {
+        Command::Cluster(args) => cluster::run(args, stop).await?,
         Command::Check(check) => check.run(cli.json, stop).await?,
         Command::Freeze(args) => {
             let outcome = freeze::run(args, stop).await?;

@@ -125,7 +125,6 @@ fn flood(server: &str, certs: &Path, time: Duration, stop: &Stop) -> Result<Slot
 
 /// Runs everything.
 pub async fn run(args: &NeighboursArgs, stop: &Stop) -> Result<BarReport, RigError> {
-    args.cluster.own_only()?;
     let machine = Machine::of(&args.cluster.dir);
     let narad = crate::rig::place::program(args.cluster.narad.as_ref());
     let mut place = Cluster::start(&narad, &args.cluster.dir, 0)?;

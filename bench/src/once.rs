@@ -53,7 +53,6 @@ impl OnceArgs {
 
 /// Runs everything.
 pub async fn run(args: &OnceArgs, stop: &Stop) -> Result<BarReport, RigError> {
-    args.cluster.own_only()?;
     let machine = Machine::of(&args.cluster.dir);
     let mut bars = Vec::new();
     let mut figures = json!({});

@@ -99,7 +99,6 @@ fn name(value: &impl ValueEnum) -> String {
 
 /// Runs the chosen cases.
 pub fn run(args: &OutageArgs, stop: &Stop) -> Result<Outcome, RigError> {
-    args.cluster.own_only()?;
     let machine = Machine::of(&args.cluster.dir);
 
     let on_route = |route| Case::combine(route, &chosen(&args.cases), &chosen(&args.roles));

@@ -97,7 +97,6 @@ impl PeersArgs {
 
 /// Runs everything; returns the report and its text.
 pub async fn run(args: &PeersArgs, stop: &Stop) -> Result<(String, BarReport), RigError> {
-    args.cluster.own_only()?;
     let machine = Machine::of(&args.cluster.dir);
     let port = narad_launch::ports::claim()?;
     let mut bars = Vec::new();
@@ -328,6 +327,7 @@ async fn moves(cluster: &ClusterArgs, stop: &Stop) -> Result<Vec<[String; 2]>, R
         out: None,
         check: false,
         keep: false,
+        login: narad_cli::LoginArgs::default(),
     };
     let outcome = freeze::run(&args, stop).await?;
     if outcome.lost() > 0 {

@@ -116,16 +116,11 @@ pub async fn run(args: &ProduceArgs, stop: &Stop) -> Result<Outcome, RigError> {
     let echo = start(EchoKind::Bare)?;
     let own_echo = start(EchoKind::Own)?;
 
-    let sizes = if args.cluster.server.is_empty() {
-        args.nodes.clone()
-    } else {
-        vec![args.cluster.server.len()]
-    };
     let mut bars: Vec<Bar> = Vec::new();
     let mut rows: Vec<Row> = Vec::new();
     let mut figures = Map::new();
 
-    for (index, nodes) in sizes.into_iter().enumerate() {
+    for (index, nodes) in args.nodes.iter().copied().enumerate() {
         let cluster = Measured::start(&args.cluster, nodes).await?;
         let bench = Bench {
             args,

@@ -6,12 +6,15 @@
 
 pub mod bench_cluster;
 pub mod callers;
+pub(crate) mod checked_topic;
 pub(crate) mod disk;
 pub mod drive;
 pub mod echo;
+pub(crate) mod loan;
 pub(crate) mod memory;
 pub(crate) mod moves;
 pub mod place;
 pub(crate) mod ring;
 pub(crate) mod rounds;
+pub(crate) mod running;
 pub(crate) mod stock;

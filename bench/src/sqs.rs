@@ -186,13 +186,7 @@ pub(crate) async fn bars(
     stop: &Stop,
 ) -> Result<Vec<Bar>, RigError> {
     let mut bars = Vec::new();
-    if rows.is_empty() || !args.server.is_empty() {
-        for row in rows {
-            eprintln!(
-                "not measured: {}: it needs a node of its own; leave out --server",
-                row.name
-            );
-        }
+    if rows.is_empty() {
         return Ok(bars);
     }
 

@@ -103,10 +103,8 @@ pub async fn run(args: &ThrottleArgs, stop: &Stop) -> Result<BarReport, RigError
     // to be here. Not before the nodes are started, which would inherit it.
     narad_wire::runtime::request_short_time_slices();
     let mover = Mover::new(cluster.servers(), stop).await?;
-    let rounds = mover.borrow(all(args, &cluster, &mover)).await?;
-    for topic in [MOVING, FOREGROUND] {
-        cluster.delete(topic).await?;
-    }
+    mover.take_over().await?;
+    let rounds = all(args, &cluster, &mover).await?;
     Ok(BarReport {
         command: "throttle",
         machine,

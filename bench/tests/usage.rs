@@ -9,3 +9,12 @@ fn wrong_usage_ends_with_2() {
         .unwrap();
     assert_eq!(output.status.code(), Some(2));
 }
+
+#[test]
+fn a_login_for_no_server_is_wrong_usage() {
+    let output = std::process::Command::new(env!("CARGO_BIN_EXE_narad-bench"))
+        .args(["freeze", "--user=ann", "--narad=/no such program"])
+        .output()
+        .unwrap();
+    assert_eq!(output.status.code(), Some(2), "{output:?}");
+}

@@ -12,9 +12,11 @@ use crate::ledger::{Carried, Totals};
 use crate::limits::{DELAY_MAX, LOST_SHOWN, MOVES_EVERY, PROGRESS_EVERY};
 use crate::lines::Lines;
 use crate::load::{self, Load};
+use crate::own_topic::{self, RECORD_PREFIX};
 use crate::replay::{self, Replayed};
 use crate::servers::Servers;
 use crate::stop::Stop;
+use narad_cli::stderr_line;
 use narad_text::units::parse_byte_rate;
 use narad_wire::client::MoveView;
 use narad_wire::runtime::tasks;
@@ -33,7 +35,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// Arguments.
 #[derive(Clone, Debug, clap::Args)]
 pub struct CheckArgs {
-    /// The topic; it must exist
+    /// The topic; it must exist, and nothing else may use it
     #[arg(long)]
     pub topic: String,
     /// Text whose lines become records: a file, or a directory with .rs, .md and .txt files
@@ -150,8 +152,10 @@ pub async fn run(args: &CheckArgs, servers: Rc<Servers>, stop: &Stop) -> Result<
         )));
     }
 
+    own_topic::require_unused(servers.next(), &topic).await?;
+
     let children = children::create(&servers, &topic, args.children).await?;
-    let load = Load::new(&args.topic, None, run_name());
+    let load = Load::new(&args.topic, None, format!("{RECORD_PREFIX}{}", run_name()));
     load.job_time.set(args.job_time);
     load.ledger.borrow_mut().carried = args.carried;
 
@@ -197,7 +201,7 @@ pub async fn run(args: &CheckArgs, servers: Rc<Servers>, stop: &Stop) -> Result<
         return Err(error);
     }
 
-    eprintln!("check: reading all partitions back");
+    stderr_line!("check: reading all partitions back");
     let partitions = u32::try_from(topic.partitions.len()).expect("partitions are numbered by u32");
     let replayed = replay::all(&load, &servers, partitions).await?;
     let totals = load.ledger.borrow().totals(true);
@@ -266,7 +270,7 @@ async fn end_in_time(
         if began.elapsed() >= next_line {
             next_line += PROGRESS_EVERY;
             let (acked, delivered) = load.ledger.borrow().progress();
-            eprintln!(
+            stderr_line!(
                 "check: {:>4} s  acknowledged {acked}  delivered {delivered}  behind {}  moving {}  retried calls {}",
                 began.elapsed().as_secs(),
                 acked - delivered,

@@ -3,6 +3,7 @@
 use crate::error::{RigError, call};
 use crate::limits::RETRY_PAUSE;
 use crate::load::Load;
+use crate::own_topic::child_prefix;
 use crate::replay;
 use crate::servers::Servers;
 use narad_wire::client::{Attach, Client, Settings, TopicView};
@@ -30,7 +31,7 @@ pub(crate) async fn create(
 ) -> Result<Vec<TopicView>, RigError> {
     let mut children = Vec::new();
     for n in 1..=count {
-        let name = format!("{}-child-{n}", parent.name);
+        let name = format!("{}{n}", child_prefix(&parent.name));
         let attach = Attach {
             parent: parent.name.clone(),
             delay_ms: (n - 1) % 2 * DELAY_MS,

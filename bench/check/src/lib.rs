@@ -18,6 +18,7 @@ pub mod ledger;
 pub mod limits;
 pub mod lines;
 pub mod load;
+mod own_topic;
 pub mod program;
 pub mod replay;
 pub mod servers;

@@ -1,14 +1,20 @@
-//! Real text as records: the lines of a file or of all text files below a directory, again from the
-//! beginning when they are used up.
+//! Text as records: random lines, or those of a file or of all text files below a directory. They
+//! begin again when they are used up.
 //!
 //! Invariants: lines are handed out as the bytes that stand in the file; memory is
 //! bounded by [`TEXT_MAX_BYTES`].
 
 use crate::error::{RigError, cannot};
 use crate::limits::{LINE_MAX_BYTES, TEXT_MAX_BYTES};
+use rand::distr::{Alphanumeric, SampleString as _};
 use std::io::Read;
 use std::path::Path;
 use std::rc::Rc;
+
+/// Random text has so many lines, of so many bytes: more in all than a link could remember, if it
+/// compresses.
+const RANDOM_LINES: usize = 16 << 10;
+const RANDOM_LINE_BYTES: usize = 64;
 
 /// Lines in memory, handed out in order, for ever.
 #[derive(Clone, Debug)]
@@ -18,6 +24,19 @@ pub struct Lines {
 }
 
 impl Lines {
+    /// Lines of random letters and digits.
+    pub fn random() -> Self {
+        let mut text = String::new();
+        for _ in 0..RANDOM_LINES {
+            Alphanumeric.append_string(&mut rand::rng(), &mut text, RANDOM_LINE_BYTES);
+            text.push('\n');
+        }
+        Self {
+            text: text.into_bytes().into(),
+            at: 0,
+        }
+    }
+
     /// Loads a file, or the Rust and text files below a directory, up to [`TEXT_MAX_BYTES`].
     pub fn load(path: &Path) -> Result<Self, RigError> {
         let mut text = Vec::new();

@@ -1,7 +1,7 @@
 //! Load with a content ledger: one producer, some consumers, and what they have seen.
 //!
 //! Invariants: a record is in the ledger before it is sent; an answer that was lost
-//! leaves it unknown and it is sent again; consumers acknowledge only what the ledger has seen.
+//! leaves it unknown and it is sent again; consumers acknowledge only the records of checks.
 
 mod repeats;
 
@@ -13,8 +13,10 @@ use crate::limits::{
     PRODUCE_IN_FLIGHT, RETRIES, RETRY_PAUSE,
 };
 use crate::lines::Lines;
+use crate::own_topic::{in_use, is_of_a_check};
 use crate::servers::Servers;
 use hdrhistogram::Histogram;
+use narad_cli::stderr_line;
 use narad_wire::client::{Lease, Record};
 use narad_wire::error::{ErrorCode, WireError};
 use narad_wire::runtime::tasks;
@@ -194,7 +196,7 @@ impl Load {
     fn count_failed(&self, call: &str, error: &WireError) {
         self.failed_calls.update(|count| count + 1);
         if self.failed_calls.get().is_power_of_two() {
-            eprintln!("{call} failed: {error}");
+            stderr_line!("{call} failed: {error}");
         }
     }
 
@@ -389,6 +391,13 @@ pub async fn consume(load: &Rc<Load>, servers: &Rc<Servers>) {
             continue;
         }
 
+        let is_others =
+            |value: &[u8]| load.ledger.borrow().number_of(value).is_none() && !is_of_a_check(value);
+        if deliveries.iter().any(|job| is_others(&job.record.value)) {
+            let leases = Vec::from_iter(deliveries.iter().map(|job| job.lease));
+            return give_up_topic(load, servers, &leases).await;
+        }
+
         let mut leases = Vec::with_capacity(deliveries.len());
         let mut numbers = Vec::new();
         {
@@ -407,7 +416,7 @@ pub async fn consume(load: &Rc<Load>, servers: &Rc<Servers>) {
                 if ledger.carried.ordered {
                     numbers.extend(ledger.number_of(value));
                 }
-                // Whatever it is, it is acknowledged: it would only come again, and the totals
+                // A wrong record is acknowledged too: it would only come again, and the totals
                 // tell of it.
                 leases.push(delivery.lease);
             }
@@ -419,6 +428,17 @@ pub async fn consume(load: &Rc<Load>, servers: &Rc<Servers>) {
         } else {
             start_jobs(load.clone(), servers.clone(), leases, numbers);
         }
+    }
+}
+
+/// Ends the run at a job of someone else's, and gives it back without using up a delivery.
+async fn give_up_topic(load: &Load, servers: &Servers, leases: &[Lease]) {
+    load.fail(in_use(&load.topic, "has got jobs of others"));
+    load.done.set(true);
+
+    // If this fails, the jobs come again when their leases end.
+    if let Err(error) = servers.next().return_unread(&load.topic, leases).await {
+        load.count_failed("giving jobs back", &error);
     }
 }
 
@@ -442,7 +462,7 @@ async fn ack(load: &Load, servers: &Servers, leases: &[Lease], numbers: &[usize]
         Ok(results) => {
             let faults = results.iter().filter_map(|result| result.as_ref().err());
             if let (Some(fault), 0) = (faults.clone().next(), load.failed_acks.get()) {
-                eprintln!("the first ack that is refused: {:?}: {fault}", fault.code);
+                stderr_line!("the first ack that is refused: {:?}: {fault}", fault.code);
             }
             faults.count()
         }

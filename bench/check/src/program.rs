@@ -6,8 +6,10 @@
 use crate::check::{self, CheckArgs};
 use crate::servers::Servers;
 use crate::stop::Stop;
+use narad_cli::stderr_line;
 use serde_json::Value;
 use std::error::Error;
+use std::io::Write as _;
 use std::process::ExitCode;
 use std::rc::Rc;
 
@@ -52,7 +54,7 @@ pub fn execute(
     match make_executor().and_then(|executor| executor.run(command)) {
         Ok(is_good) => ExitCode::from(u8::from(!is_good)),
         Err(error) => {
-            eprintln!("{program}: {error}");
+            stderr_line!("{program}: {error}");
             ExitCode::FAILURE
         }
     }
@@ -72,9 +74,12 @@ fn make_executor() -> Result<glommio::LocalExecutor, Box<dyn Error>> {
 
 /// Prints a result for programs or for people.
 pub fn print(as_json: bool, value: &Value, text: impl FnOnce() -> String) {
-    if as_json {
-        println!("{value}");
-    } else {
-        println!("{}", text());
+    let result = match as_json {
+        true => value.to_string(),
+        false => text(),
+    };
+    // `println!` would panic if the terminal is gone.
+    if let Err(error) = writeln!(std::io::stdout(), "{result}") {
+        stderr_line!("cannot print the result: {error}");
     }
 }

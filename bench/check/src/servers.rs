@@ -11,6 +11,7 @@ use narad_wire::credentials::Credentials;
 use narad_wire::error::{WireError, WireFault};
 use narad_wire::runtime::Glommio;
 use std::cell::Cell;
+use std::time::Duration;
 
 /// The servers of a cluster.
 pub struct Servers {
@@ -28,7 +29,7 @@ impl Servers {
     /// # Panics
     /// When there is none.
     pub fn new(addresses: &[String]) -> Self {
-        Self::secure(addresses, &Credentials::default())
+        Self::secure(addresses, &Credentials::default(), CALL_DEADLINE)
     }
 
     /// For a running cluster, with the TLS and login of the `NARAD_*` variables. With `http`,
@@ -41,14 +42,18 @@ impl Servers {
         http: bool,
     ) -> Result<Self, Box<dyn std::error::Error>> {
         let credentials = Credentials::from_env()?;
-        let mut servers = Self::secure(addresses, &credentials);
+        let mut servers = Self::secure(addresses, &credentials, CALL_DEADLINE);
         if http {
             servers.http = Some(crate::http::Http::of(servers.next(), credentials).await?);
         }
         Ok(servers)
     }
 
-    fn secure(addresses: &[String], credentials: &Credentials) -> Self {
+    /// Clients with these credentials, whose calls end after `deadline`.
+    ///
+    /// # Panics
+    /// When there is no address.
+    pub fn secure(addresses: &[String], credentials: &Credentials, deadline: Duration) -> Self {
         assert!(
             !addresses.is_empty(),
             "the command line has a default server"
@@ -57,7 +62,7 @@ impl Servers {
             let mut order = addresses.to_vec();
             order.rotate_left(first);
             let options = ClientOptions {
-                deadline: CALL_DEADLINE,
+                deadline,
                 ..ClientOptions::new(order)
             };
             Client::secure(Glommio, options, credentials.clone())

@@ -99,11 +99,8 @@ impl Run<'_> {
     async fn removed(&self, kept: u32) {
         let began = Instant::now();
         let entries = |name: &str| {
-            let nodes = self
-                .cluster
-                .dir()
+            let nodes = std::fs::read_dir(self.cluster.dir())
                 .into_iter()
-                .flat_map(std::fs::read_dir)
                 .flatten()
                 .flatten();
             nodes

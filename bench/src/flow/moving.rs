@@ -52,6 +52,7 @@ pub async fn measure(args: &FlowArgs, stop: &Stop) -> Result<Value, RigError> {
 
     let (consumers, tasks) = consume(cluster.servers(), CALM).await?;
     let mover = Mover::new(cluster.servers(), stop).await?;
+    mover.take_over().await?;
     let is_over = Cell::new(false);
     let load = async {
         let mut during = Vec::new();
@@ -61,8 +62,8 @@ pub async fn measure(args: &FlowArgs, stop: &Stop) -> Result<Value, RigError> {
         Ok(during)
     };
     let moving = mover.all(MOVING).inspect(|_| is_over.set(true));
-    let both = async { Ok((try_join(moving, load).await?, mover.throttle(None).await?)) };
-    let ((Moved { moves, seconds, .. }, during), limit) = mover.borrow(both).await?;
+    let (Moved { moves, seconds, .. }, during) = try_join(moving, load).await?;
+    let limit = mover.throttle(None).await?;
     consumers.stopped.set(true);
     for task in tasks {
         task.await;

@@ -13,6 +13,7 @@ use crate::rig::stock::{self, PUT_OFF, SMALL_BYTES, Stock};
 use crate::stop::Stop;
 use futures::StreamExt;
 use futures::channel::mpsc;
+use narad_cli::stderr_line;
 use narad_wire::client::Lease;
 use narad_wire::client::calls::Settle;
 use std::cell::Cell;
@@ -106,7 +107,7 @@ pub(super) async fn measure(
     }
 
     let create = async |topic, how| {
-        eprintln!("freeze: filling {topic}");
+        stderr_line!("freeze: filling {topic}");
         let stock = Stock::create(mover.servers.next(), topic, &stock::settings(), stop).await?;
         stock.fill(waiting + leases + BACKLOG, SMALL_BYTES).await?;
         stock.work_off(waiting, &[how]).await?;
@@ -114,8 +115,8 @@ pub(super) async fn measure(
         Ok::<_, RigError>((stock, held))
     };
 
-    let (with, held) = create("freeze-jobs", PUT_OFF).await?;
-    let (without, done) = create("freeze-no-jobs", Settle::Ack).await?;
+    let (with, held) = create("freeze-jobs.narad-bench", PUT_OFF).await?;
+    let (without, done) = create("freeze-no-jobs.narad-bench", Settle::Ack).await?;
     without.settle(&done, Settle::Ack).await?;
 
     let mut stocks = [with, without];
@@ -148,8 +149,7 @@ async fn one_move(
     next_offset: &mut u64,
 ) -> Result<Flip, RigError> {
     glommio::timer::sleep(REST).await;
-    let (owner, _) = mover.owner(stock.topic).await?;
-    mover.servers.prefer(mover.addr(&owner));
+    mover.prefer_owner(stock.topic).await?;
     stock.client = mover.servers.next().clone();
     let bytes = mover.log_bytes(stock.topic).await?;
 

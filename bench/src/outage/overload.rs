@@ -69,7 +69,6 @@ impl Outcome for Curves {
 
 /// Overloads a new node with each of the chosen clients.
 pub fn run(args: &OutageArgs, stop: &Stop) -> Result<Curves, RigError> {
-    args.cluster.own_only()?;
     let machine = Machine::of(&args.cluster.dir);
 
     let mut curves = Vec::new();

@@ -43,8 +43,7 @@ pub(super) async fn keyed(
 ) -> Result<Vec<Bar>, RigError> {
     let mut bars = Vec::new();
     for (records, name) in KEYED.into_iter().filter(|row| bench.args.wants(row.1)) {
-        // This machine's disk says nothing about that of other nodes.
-        let has_bare = records == 1 && bench.args.cluster.server.is_empty();
+        let has_bare = records == 1;
         let mut bare = Vec::new();
         let sides = Rounds::USUAL
             .of_two(name, async |side| {
@@ -66,7 +65,7 @@ pub(super) async fn keyed(
 
         let told = json!({ "keyed": slots(&sides[0]), "unkeyed": slots(&sides[1]), "bare": has_bare.then(|| slots(&bare)) });
         figures.insert(format!("keys_{records}"), told);
-        if records > 1 && bench.args.cluster.server.is_empty() {
+        if records > 1 {
             let share = bare_share(bench, CLIENTS * records * RECORD_BYTES).await?;
             figures.insert("keys_bare_disk_share".into(), json!(share));
         }

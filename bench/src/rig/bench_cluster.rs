@@ -1,7 +1,6 @@
-//! The cluster that a run measures: one of its own, or one that runs already.
+//! A cluster that a run starts for itself.
 //!
-//! Invariants: topics that a run makes are its own and are deleted; a cluster of its own is
-//! ended with the run.
+//! Invariants: the cluster is ended with the run.
 
 use super::callers::ProduceCaller;
 use super::place::temp_dir_in;
@@ -36,24 +35,9 @@ pub struct ClusterArgs {
     /// Where data goes; a directory on a real disk
     #[arg(long, default_value = "/var/tmp", value_name = "DIR")]
     pub dir: PathBuf,
-    /// Measure these nodes instead of nodes of its own, HOST:PORT[,HOST:PORT…]
-    #[arg(long, value_delimiter = ',', value_name = "HOST:PORT,…")]
-    pub server: Vec<String>,
     /// Leave data and logs of the nodes in place
     #[arg(long)]
     pub keep: bool,
-}
-
-impl ClusterArgs {
-    /// Refuses `--server`, for a benchmark that needs nodes of its own.
-    pub(crate) fn own_only(&self) -> Result<(), RigError> {
-        if self.server.is_empty() {
-            return Ok(());
-        }
-        Err(RigError::Failed(
-            "this benchmark starts its own nodes; leave out --server".into(),
-        ))
-    }
 }
 
 /// A cluster that answers.
@@ -63,11 +47,11 @@ pub struct Measured {
     pub(crate) credentials: Credentials,
     servers: Vec<String>,
     cpu: Cpu,
-    own: Option<Cluster>,
+    own: Cluster,
 }
 
 impl Measured {
-    /// Starts `count` nodes, or uses those that were named.
+    /// Starts `count` nodes.
     pub async fn start(args: &ClusterArgs, count: usize) -> Result<Self, RigError> {
         Self::start_with(args, count, &[]).await
     }
@@ -140,7 +124,7 @@ impl Measured {
             credentials,
             servers: own.servers(),
             cpu: Cpu::of(own.pids()),
-            own: Some(own),
+            own,
         };
         Ok((dir, node))
     }
@@ -161,9 +145,6 @@ impl Measured {
         count: usize,
         more: &[&str],
     ) -> Result<Self, RigError> {
-        if !args.server.is_empty() {
-            return Ok(Self::over(args.server.clone(), Cpu::default(), None));
-        }
         let program = super::place::program(args.narad.as_ref());
         let mut own = Cluster::start_on(
             link.map(|link| link.network.clone()),
@@ -173,7 +154,14 @@ impl Measured {
             more,
         )?;
         own.keep = args.keep;
-        let measured = Self::over(own.servers(), Cpu::of(own.pids()), Some(own));
+
+        let measured = Self {
+            client: Client::with(Glommio, ClientOptions::new(own.servers())),
+            credentials: Credentials::default(),
+            servers: own.servers(),
+            cpu: Cpu::of(own.pids()),
+            own,
+        };
         measured.wait_for_members(count).await?;
         Ok(measured)
     }
@@ -190,28 +178,18 @@ impl Measured {
         }
     }
 
-    fn over(servers: Vec<String>, cpu: Cpu, own: Option<Cluster>) -> Self {
-        Self {
-            client: Client::with(Glommio, ClientOptions::new(servers.clone())),
-            credentials: Credentials::default(),
-            servers,
-            cpu,
-            own,
-        }
-    }
-
-    /// Lets one more node join a cluster of its own.
+    /// Lets one more node join.
     pub(crate) fn grow(&mut self) -> Result<(), RigError> {
-        let own = self.own.as_mut().expect("a cluster of its own");
+        let own = &mut self.own;
         own.join()?;
         self.servers = own.servers();
         self.cpu = Cpu::of(own.pids());
         Ok(())
     }
 
-    /// The processes of a cluster of its own.
+    /// Its processes.
     pub(crate) fn own(&mut self) -> &mut Cluster {
-        self.own.as_mut().expect("a cluster of its own")
+        &mut self.own
     }
 
     /// A client of it.
@@ -224,14 +202,14 @@ impl Measured {
         &self.servers
     }
 
-    /// Its processor time, where the processes are known.
+    /// Its processor time.
     pub fn cpu(&self) -> &Cpu {
         &self.cpu
     }
 
-    /// Where its data is, if it is one of this run.
-    pub fn dir(&self) -> Option<&Path> {
-        self.own.as_ref().map(Cluster::dir)
+    /// Where its data is.
+    pub fn dir(&self) -> &Path {
+        self.own.dir()
     }
 
     /// Connections that produce to a topic, so many records of so many bytes a call.

@@ -7,7 +7,6 @@
 use crate::error::{RigError, call};
 use crate::servers::Servers;
 use crate::stop::Stop;
-use futures::TryFutureExt as _;
 use narad_core::ids::PartitionIndex;
 use narad_launch::http;
 use narad_wire::client::{MemberView, MoveView};
@@ -66,19 +65,25 @@ pub(crate) fn check_flipped(finished: &MoveView) -> Result<(), RigError> {
 pub(crate) struct Mover {
     pub(crate) servers: Rc<Servers>,
     pub(crate) stop: Stop,
-    nodes: Vec<MemberView>,
+    /// The members that are alive.
+    pub(crate) nodes: Vec<MemberView>,
 }
 
 impl Mover {
     /// Of a cluster that is up.
     pub(crate) async fn new(addresses: &[String], stop: &Stop) -> Result<Self, RigError> {
-        let servers = Rc::new(Servers::new(addresses));
+        Self::of(Servers::new(addresses), stop).await
+    }
+
+    /// Of the cluster behind these clients.
+    pub(crate) async fn of(servers: Servers, stop: &Stop) -> Result<Self, RigError> {
+        let servers = Rc::new(servers);
         let stop = stop.clone();
         let mut nodes = call("looking at the members", servers.next().members().await)?.members;
-        nodes.retain(|member| member.status == "alive" && !member.draining);
-        if let count @ ..2 = nodes.len() {
-            let why = format!("the cluster has {count} node(s); a move needs two that live");
-            return Err(RigError::Failed(why));
+        nodes.retain(|member| member.status == "alive");
+        if nodes.len() < 2 {
+            let why = "a move needs two living nodes, and the cluster has fewer; add a node";
+            return Err(RigError::Failed(why.into()));
         }
         Ok(Self {
             servers,
@@ -95,30 +100,12 @@ impl Mover {
         )
     }
 
-    async fn pause(&self, set: Option<bool>) -> Result<bool, RigError> {
-        let paused = self.servers.next().pause_rebalance(set).await;
-        call("calling the controller", paused)
-    }
-
-    /// Lifts the throttle, and pauses the controller, whose own moves would share B with those that
-    /// are measured.
+    /// Lifts the throttle of a benchmark's own cluster, and pauses the controller, whose own moves
+    /// would share B with those that are measured.
     pub(crate) async fn take_over(&self) -> Result<(), RigError> {
-        self.pause(Some(true)).await?;
+        let paused = self.servers.next().pause_rebalance(Some(true)).await;
+        call("calling the controller", paused)?;
         self.throttle(Some((0, false))).await.map(drop)
-    }
-
-    /// Takes over for some work, and leaves the throttle and the controller as they were, also
-    /// after a failure.
-    pub(crate) async fn borrow<T>(
-        &self,
-        work: impl Future<Output = Result<T, RigError>>,
-    ) -> Result<T, RigError> {
-        let limit = self.throttle(None).await?;
-        let paused = self.pause(None).await?;
-        let result = self.take_over().and_then(|()| work).await;
-        self.pause(Some(paused)).await?;
-        self.throttle(Some(limit)).await?;
-        result
     }
 
     /// Who owns the first partition of a topic, and how many records the topic shows.
@@ -144,6 +131,18 @@ impl Mover {
     pub(crate) fn addr(&self, node: &str) -> Option<&str> {
         let found = self.nodes.iter().find(|member| member.id == node);
         found.map(|member| member.addr.as_str())
+    }
+
+    /// Calls go to this node first, as those of a client that knows the owner do.
+    pub(crate) fn prefer(&self, node: &str) {
+        self.servers.prefer(self.addr(node));
+    }
+
+    /// Calls go to the owner of the topic's first partition. Returns that node.
+    pub(crate) async fn prefer_owner(&self, topic: &str) -> Result<String, RigError> {
+        let (owner, _) = self.owner(topic).await?;
+        self.prefer(&owner);
+        Ok(owner)
     }
 
     /// The node that a route leads to from an owner; `None` when it leads to the owner itself.
@@ -231,8 +230,8 @@ impl Mover {
                 let running = running.unwrap_or_default();
                 let after_s = within.as_secs();
                 return Err(RigError::Failed(format!(
-                    "move {id} is still in phase '{}' after {after_s} s ({}); --keep leaves the nodes' logs",
-                    running.phase, running.last_error
+                    "move {id} from {} to {} is still in phase '{}' after {after_s} s ({}); see the target's log",
+                    running.source, running.target, running.phase, running.last_error
                 )));
             }
             glommio::timer::sleep(look_every).await;
@@ -275,6 +274,22 @@ impl Mover {
         let answered = Instant::now();
         let mut ended = self.ended(&[id], within, LOOK_AT_ONE_EVERY).await?;
         Ok((answered, ended.remove(0)))
+    }
+
+    /// Moves the first partition of a topic to this node, which has to succeed `within` a time.
+    pub(crate) async fn to(
+        &self,
+        topic: &str,
+        target: &str,
+        within: Duration,
+    ) -> Result<MoveView, RigError> {
+        let (id, ..) = self.order(topic, 0, target).await?;
+        let moved = self
+            .ended(&[id], within, LOOK_AT_ONE_EVERY)
+            .await?
+            .remove(0);
+        check_flipped(&moved)?;
+        Ok(moved)
     }
 
     /// Moves each partition of a topic to the node after its owner, all at once.

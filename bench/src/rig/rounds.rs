@@ -6,6 +6,7 @@
 use crate::error::RigError;
 use crate::limits::PAIRS_MIN;
 use crate::report::bars::{Bar, Bound, Pairs};
+use narad_cli::stderr_line;
 
 /// How often each side is measured.
 #[derive(Clone, Copy, Debug)]
@@ -54,7 +55,7 @@ impl Rounds {
         let mut results: Vec<_> = (0..sides).map(|_| Vec::new()).collect();
         for round in 0..self.warm_ups + self.counted {
             let number = round + 1 - self.warm_ups;
-            eprintln!("measuring: {label}, turn {number} of {}", self.counted);
+            stderr_line!("measuring: {label}, turn {number} of {}", self.counted);
             for side in (round..round + sides).map(|at| at % sides) {
                 let result = measure(side).await?;
                 results[side].extend((round >= self.warm_ups).then_some(result));

@@ -22,7 +22,7 @@ use std::time::Duration;
 pub const DEFAULT_SERVER: &str = "127.0.0.1:7420";
 
 /// The options for TLS and the login.
-#[derive(Clone, Debug, clap::Args)]
+#[derive(Clone, Debug, Default, clap::Args)]
 #[command(next_help_heading = "Global options for the login")]
 pub struct LoginArgs {
     /// A saved context (default: the one chosen with narad context use)

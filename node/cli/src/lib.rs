@@ -6,7 +6,10 @@
 //!
 //! Invariants: results go to standard output, and everything else to standard error.
 
-#![allow(missing_docs, reason = "only the crates of the program use this one")]
+#![allow(
+    missing_docs,
+    reason = "only the program and the benchmarks use this crate"
+)]
 #![deny(clippy::print_stderr, reason = "it can panic; use `stderr_line!`")]
 
 /// Prints a line to standard error. `eprintln!` panics when the reader is gone, and so changes the
@@ -48,14 +51,17 @@ mod terminal;
 pub use args::ClientCommand;
 pub use backup::BackupArgs;
 pub use contexts::{
-    DEFAULT_SERVER, GlobalArgs, announce_default_context, narad_xdg_dir,
+    DEFAULT_SERVER, GlobalArgs, LoginArgs, announce_default_context, narad_xdg_dir,
     resolve_servers_and_credentials,
 };
 pub use error::{CliError, CliResult};
 pub use files::cannot_write_error;
+pub use terminal::interrupt::block_stop_signals;
 pub use terminal::output::{
-    BufferedStdout, print_result, print_warning, render_table, table_with_headers, wrap_text,
+    BufferedStdout, ProgressDisplay, print_result, print_warning, render_table, table_with_headers,
+    wrap_text,
 };
+pub use terminal::question::read_yes;
 
 use connect::CliSession;
 use narad_text::json::options::AcceptedFieldNames;

@@ -27,8 +27,11 @@ const ARROWS: [(&str, &str); 23] = [
     ("wire", "core hooks schema"),
     ("wire/client", "wire"),
     ("node/sim", "core storage"),
-    ("bench", "check core launch schema sqs storage text wire"),
-    ("bench/check", "core storage text wire"),
+    (
+        "bench",
+        "check cli core launch schema sqs storage text wire",
+    ),
+    ("bench/check", "cli core storage text wire"),
     ("node/text", "core wire"),
     ("node/cli", "text core wire"),
     ("node/base", "text core raft schema storage wire"),

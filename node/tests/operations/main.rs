@@ -9,6 +9,7 @@ mod support;
 mod small_disk;
 
 mod backups;
+mod benchmarks;
 mod bursts;
 mod clients;
 mod cluster;

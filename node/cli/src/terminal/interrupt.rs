@@ -169,7 +169,7 @@ fn unanswered() -> CliError {
 }
 
 /// Blocks the signals that ask a command to stop, and returns them for one thread to wait for.
-pub(crate) fn block_stop_signals() -> SigSet {
+pub fn block_stop_signals() -> SigSet {
     let mut signals = SigSet::from_iter([Signal::SIGINT, Signal::SIGTERM]);
     // SAFETY: ignoring a signal runs no code of ours, and no handler is set that this could put
     // back.

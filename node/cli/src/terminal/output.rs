@@ -210,7 +210,7 @@ const LOG_EVERY: Duration = Duration::from_secs(5);
 
 /// Progress output on standard error: one updating line on a terminal, periodic lines elsewhere,
 /// nothing with `--json`.
-pub(crate) struct ProgressDisplay {
+pub struct ProgressDisplay {
     bar: ProgressBar,
     /// When the last progress line was written, if progress is printed as separate lines.
     lines: Option<Cell<Instant>>,
@@ -222,7 +222,7 @@ impl ProgressDisplay {
     ///
     /// # Panics
     /// Never: the template is a constant.
-    pub(crate) fn new(as_json: bool) -> Self {
+    pub fn new(as_json: bool) -> Self {
         let terminal = io::stderr().is_terminal();
         let bar = if as_json || !terminal {
             ProgressBar::with_draw_target(None, ProgressDrawTarget::hidden())
@@ -251,7 +251,7 @@ impl ProgressDisplay {
     }
 
     /// Prints an important message at once on a permanent line; with `--json` as one JSON document.
-    pub(crate) fn print_notice(&self, message: &str) {
+    pub fn print_notice(&self, message: &str) {
         self.print_notice_with_fields(message, serde_json::json!({}));
     }
 
@@ -271,7 +271,7 @@ impl ProgressDisplay {
     }
 
     /// Updates the progress message.
-    pub(crate) fn set_message(&self, message: impl Into<String>) {
+    pub fn set_message(&self, message: impl Into<String>) {
         let message = message.into();
         if let Some(last) = &self.lines
             && last.get().elapsed() >= LOG_EVERY

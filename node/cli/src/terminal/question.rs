@@ -14,17 +14,16 @@ pub(crate) async fn require_yes(interrupt: &mut Interrupt, refusal: &str) -> Cli
 /// Whether the user answers yes. The end of the input and a signal count as no.
 pub(crate) async fn is_answered_yes(interrupt: &mut Interrupt) -> bool {
     // The read blocks, and on this thread it would delay signals.
-    let (sender, line) = tokio::sync::oneshot::channel();
-    std::thread::spawn(move || {
-        let mut line = String::new();
-        let _ = std::io::stdin().read_line(&mut line);
-        let _ = sender.send(line);
-    });
+    let (sender, answer) = tokio::sync::oneshot::channel();
+    std::thread::spawn(move || sender.send(read_yes()));
 
-    let answer = interrupt.unless_interrupted(line).await;
-    answer
-        .and_then(Result::ok)
-        .is_some_and(|line| is_yes(&line))
+    interrupt.unless_interrupted(answer).await == Some(Ok(true))
+}
+
+/// Blocks until standard input has a line, and returns whether that is a yes.
+pub fn read_yes() -> bool {
+    let mut line = String::new();
+    std::io::stdin().read_line(&mut line).is_ok() && is_yes(&line)
 }
 
 fn is_yes(line: &str) -> bool {

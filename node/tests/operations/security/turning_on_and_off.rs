@@ -1,5 +1,5 @@
 //! `narad-bench check` while a cluster is closed and opened again, and over HTTPS while partitions
-//! move.
+//! move; and `narad-bench freeze` on a closed cluster.
 
 use super::{Secure, cert, command, done, refused};
 use crate::load::Check;
@@ -81,4 +81,17 @@ fn nothing_is_lost_over_https_while_a_partition_moves() {
         secure.move_to(to, |line| secure.narad(&format!("{line} --as-node n1")));
     }
     check.end();
+}
+
+#[test]
+fn the_benchmark_of_the_freeze_logs_in() {
+    let secure = Secure::start("access-freeze", 2);
+    let token = secure.root("user add root admin --token");
+
+    let line = "freeze --size 4KiB --sizes 4KiB --ratios 0 --steered --leases 0 --waiting 0";
+    let mut bench = crate::bench();
+    bench.args(line.split(' ')).args(["--moves", "1"]);
+    bench.args(["--server", &secure.servers, "--certs-dir", &secure.certs]);
+
+    assert!(done(bench.env("NARAD_TOKEN", token)).ends_with("lost: 0"));
 }
