@@ -41,10 +41,11 @@ earlier_program() {
 other_debs() {
   local earlier version
   earlier="$(earlier_program)"
-  NARAD="$earlier" NARAD_REVISION=1 "$ROOT/scripts/package.sh" deb
+  NARAD="$earlier" NARAD_BENCH="" NARAD_REVISION=1 "$ROOT/scripts/package.sh" deb
 
   # These have today's scripts, another version, and a program that cannot start.
   dpkg-deb --raw-extract "$NARAD_PACKAGES"/narad_*-2_*.deb "$RUN/stub"
+  [[ -x "$RUN/stub/usr/bin/narad-bench" ]] || die "the package lacks narad-bench"
   printf '#!/bin/sh\necho "a bad release" >&2\nexit 1\n' >"$RUN/stub/usr/bin/narad"
   for version in 0.18.0 0.19.0 99.0.0; do
     sed -i "s/^Version: .*/Version: $version-1/" "$RUN/stub/DEBIAN/control"
@@ -390,6 +391,7 @@ test_tarball() {
   eventually as_user 'narad topic create t --partitions 1'
   says 1 'uid 1001' on 'setpriv --reuid 1001 /home/u/bin/narad topic list'
   says 0 hello as_user 'echo hello | narad produce t; narad consume t --count 1'
+  says 1 'needs two living nodes' as_user 'narad-bench cluster'
   as_user 'test -d ~/.local/share/narad'
   on "kill $(<tarball/home/u/pid)"
   wait "$node"

@@ -11,6 +11,7 @@ usage: scripts/package.sh [deb] [tarball] [image]
 
 Builds those that are named, or all three, and prints their paths.
   NARAD=PROGRAM       pack this program, lightly compressed (default: a release build)
+  NARAD_BENCH=PROGRAM pack this narad-bench, or none if empty (default: the one beside NARAD)
   NARAD_PACKAGES=DIR  where they go (default: target/package)
   NARAD_REVISION=N    the Debian revision, for another build of one version (default: 1)
 USAGE
@@ -23,6 +24,7 @@ lay_out() {
   mkdir -p tree/{bin,share/{man/man1,bash-completion/completions,zsh/site-functions,fish/vendor_completions.d}}
   # The symbols stay, so that a backtrace names its functions.
   strip --strip-debug --remove-section=.comment -o tree/bin/narad "$NARAD"
+  [[ -z "$NARAD_BENCH" ]] || strip --remove-section=.comment --strip-all -o tree/bin/narad-bench "$NARAD_BENCH"
   env -i tree/bin/narad man tree/share/man/man1 >/dev/null
   tree/bin/narad completions bash >tree/share/bash-completion/completions/narad
   tree/bin/narad completions zsh >tree/share/zsh/site-functions/_narad
@@ -129,12 +131,17 @@ DEB_COMPRESSOR=gzip LEVEL=1
 if [[ -z "${NARAD:-}" ]]; then
   # shellcheck disable=SC2119
   ensure_build_tools
-  (cd "$ROOT" && compile build --release --locked -p narad)
+  (cd "$ROOT" && compile build --release --locked -p narad -p narad-bench)
   NARAD="$TARGET_DIR/release/narad" DEB_COMPRESSOR=xz LEVEL=6
 fi
 [[ -x "$NARAD" ]] || die "NARAD=$NARAD cannot be run"
 ensure_packages strip=binutils
 NARAD="$(realpath "$NARAD")"
+NARAD_BENCH="${NARAD_BENCH-${NARAD%/*}/narad-bench}"
+if [[ -n "$NARAD_BENCH" ]]; then
+  [[ -x "$NARAD_BENCH" ]] || die "$NARAD_BENCH cannot be run" "build it with cargo build -p narad-bench, or set NARAD_BENCH"
+  NARAD_BENCH="$(realpath "$NARAD_BENCH")"
+fi
 VERSION="$("$NARAD" --version | awk 'NR == 1 {print $2}')"
 OUT="$(realpath -m "${NARAD_PACKAGES:-$TARGET_DIR/package}")"
 export SOURCE_DATE_EPOCH="${SOURCE_DATE_EPOCH:-$(git -C "$ROOT" log -1 --format=%ct 2>/dev/null || date +%s)}"

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # usage: scripts/lib/notices.sh DIR
-# Writes DIR/NOTICES: the licences of every crate that Cargo.lock links into narad, and of the code that they bundle.
+# Writes DIR/NOTICES: the licences of every crate that Cargo.lock links into narad or narad-bench, and of what they bundle.
 set -Eeuo pipefail
 shopt -s inherit_errexit
 SELF="$(readlink -f "${BASH_SOURCE[0]}")"
@@ -17,7 +17,7 @@ OUT="$(realpath -m "$1")"
 # cargo tree selects them, because cargo metadata merges the features of the whole workspace.
 crates() {
   local linked
-  linked="$(cargo tree --locked -p narad --edges normal,no-proc-macro --prefix none --format '{p}' | cut -d' ' -f1,2)"
+  linked="$(cargo tree --locked -p narad -p narad-bench --edges normal,no-proc-macro --prefix none --format '{p}' | cut -d' ' -f1,2)"
   cargo metadata --locked --format-version 1 --filter-platform "$(rustc --print host-tuple)" |
     jq -r --arg linked "$linked" '($linked | split("\n")) as $linked
       | .packages[] | select(.source and ("\(.name) v\(.version)" | IN($linked[])))
@@ -25,9 +25,10 @@ crates() {
       | join("\t")' | LC_ALL=C sort
 }
 
-# liburing's COPYING files are the GPL alternatives to its LICENSE, which is MIT.
+# liburing's COPYING files are the GPL alternatives to its LICENSE, which is MIT. UFL.txt is the licence of the
+# font in the plots.
 licence_files() {
-  find "$1" -type f -iregex '.*/\(licen[cs]e\|unlicense\|copying\|copyright\|notice\)[^/]*' ! -name '*.rs' \
+  find "$1" -type f -iregex '.*/\(licen[cs]e\|unlicense\|copying\|copyright\|notice\|ufl\.txt\)[^/]*' ! -name '*.rs' \
     ! -path '*/liburing/COPYING*' ! -path '*/debian/*' -printf '%P\n' | LC_ALL=C sort
 }
 
@@ -44,7 +45,7 @@ text() {
 standard_text() {
   printf '\nCopyright %s\n' "${3:-the authors of $1}"
   case "$2" in
-  Apache-2.0 | "MIT OR Apache-2.0" | "Apache-2.0 OR MIT") text Apache-2.0 LICENSE "$1" ;;
+  Apache-2.0 | "(MIT OR Apache-2.0) AND "* | "MIT OR Apache-2.0" | "Apache-2.0 OR MIT") text Apache-2.0 LICENSE "$1" ;;
   MIT) text MIT node/package/MIT.txt "$1" ;;
   *) die "$1 has no licence file, and there is no standard text for $2" "add one to standard_text" ;;
   esac
