@@ -29,6 +29,7 @@
 mod admin;
 mod altering;
 mod attempts;
+mod batch_order;
 pub mod calls;
 mod children;
 mod consumer;

@@ -2,8 +2,9 @@
 //! batching and retries.
 //!
 //! Invariants: a batch falls back to the client's preferred node only if the owner has certainly
-//! not stored it.
+//! not stored it. While nothing fails, batches reach a node in the order of their calls.
 
+use super::batch_order::BatchOrder;
 use super::dedup_ids::random_dedup_id;
 use super::failover::{CallKind, Route};
 use super::handle::Client;
@@ -16,9 +17,11 @@ use crate::convert::Record;
 use crate::error::{ErrorCode, WireFault};
 use crate::limits::PRODUCER_BATCH_BYTES;
 use crate::runtime::Runtime;
+use futures::future::{Either, select};
 use narad_core::ids::PartitionIndex;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Instant;
 
@@ -29,6 +32,7 @@ const SENT_ONCE: CallKind = CallKind::Produce {
 /// Produces batches of one topic, each in one call. Not `Send`.
 pub struct RoundRobinProducer<R: Runtime> {
     locator: PartitionOwnerCache<R>,
+    order: Rc<BatchOrder>,
     deadline: Option<Instant>,
     /// The node to which the next call goes first. A retry leaves the choice to the client.
     owner: Cell<Option<Rc<str>>>,
@@ -39,6 +43,7 @@ impl<R: Runtime> Client<R> {
     pub fn round_robin_producer(&self, topic: &str) -> RoundRobinProducer<R> {
         RoundRobinProducer {
             locator: PartitionOwnerCache::new(self.clone(), topic),
+            order: Rc::default(),
             deadline: None,
             owner: Cell::default(),
         }
@@ -52,6 +57,7 @@ impl<R: Runtime> RoundRobinProducer<R> {
     pub fn with_deadline(&self, deadline: Instant) -> Self {
         Self {
             locator: self.locator.clone(),
+            order: self.order.clone(),
             deadline: Some(deadline),
             owner: Cell::new(self.owner.take()),
         }
@@ -78,6 +84,7 @@ impl<R: Runtime> RoundRobinProducer<R> {
 
         let toward = |owner: Option<&Rc<str>>| Self {
             locator: self.locator.clone(),
+            order: self.order.clone(),
             deadline: self.deadline,
             owner: Cell::new(owner.cloned()),
         };
@@ -104,7 +111,7 @@ impl<R: Runtime> RoundRobinProducer<R> {
     /// # Errors
     /// As [`Client::produce_once`].
     pub async fn produce_once(&self, records: &[Record]) -> ProduceResults {
-        let stint = self.stint_for(records).await;
+        let stint = self.order.in_turn(self.stint_for(records)).await;
         let mut route = Route::new(SENT_ONCE, stint.as_ref().map(|stint| stint.owner.clone()));
         let began = self.locator.now();
         let response = self.send(&mut route, records, None).await;
@@ -136,7 +143,8 @@ impl<R: Runtime> RoundRobinProducer<R> {
         }
 
         let client = self.locator.client();
-        let table = self.locator.get_or_refresh().await.unwrap_or_default();
+        let lookup = self.order.in_turn(self.locator.get_or_refresh());
+        let table = lookup.await.unwrap_or_default();
         table.redraw_ids(client.nodes(), &mut keyless.into_iter());
 
         let is_repeatable = table.allows_early_repeat(client.options().deadline);
@@ -163,15 +171,22 @@ impl<R: Runtime> RoundRobinProducer<R> {
         records: &[Record],
         partition: Option<PartitionIndex>,
     ) -> ProduceResults {
+        if route.first.is_none() {
+            let owner = self.owner.take();
+            route.first = owner.or_else(|| self.avoided_owner_of(records, partition));
+        }
+
+        // A first batch that is stuck at a sick node must not hold up those that can go around it.
+        let turn = pin!(self.order.after_first_call(route.first.clone()));
+        let _first_call = match select(turn, pin!(self.until_detour())).await {
+            Either::Left((guard, _)) => guard,
+            Either::Right(_) => None,
+        };
+
         let client = self.locator.client();
         let mut timeout = client.options().deadline;
         if let Some(deadline) = self.deadline {
             timeout = timeout.min(deadline.saturating_duration_since(Instant::now()));
-        }
-
-        if route.first.is_none() {
-            let owner = self.owner.take();
-            route.first = owner.or_else(|| self.avoided_owner_of(records, partition));
         }
 
         let asked = client.nodes().preferred().filter(|_| route.first.is_none());
