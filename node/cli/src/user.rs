@@ -1,11 +1,13 @@
 //! `narad user`. A password is never passed on the command line.
 
+use crate::cluster::noting_finalization;
 use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
 use crate::number::whole;
 use crate::terminal::output::{print_result, print_warning, render_table, table_with_headers};
 use crate::terminal::secrets::close_stdout_to_others;
 use narad_core::access::{Grant, Secret};
+use narad_core::features::Feature;
 use narad_core::plural::count_with_noun;
 use narad_wire::client::{AccessKey, NewSecret};
 use narad_wire::error::{ErrorCode, code_name};
@@ -81,7 +83,7 @@ pub struct UserCredentialArgs {
 pub struct GrantArgs {
     /// The user
     name: String,
-    /// ACTION:PATTERN; the actions are produce, consume, create and admin
+    /// ACTION:PATTERN; the actions are produce, read, consume, create and admin
     #[arg(value_name = "GRANT", required = true, value_parser = grant)]
     grants: Vec<String>,
 }
@@ -224,6 +226,20 @@ pub(super) async fn run_user_command(session: &CliSession, command: UserCommand)
 }
 
 async fn carry_out(session: &CliSession, command: UserCommand) -> CliResult {
+    let granted = match &command {
+        UserCommand::Add { grants, .. } => grants.as_slice(),
+        UserCommand::Grant(args) => args.grants.as_slice(),
+        _ => &[],
+    };
+    let features = granted
+        .iter()
+        .filter_map(|text| text.parse::<Grant>().ok()?.feature());
+    let needed = features.map(Feature::since).max();
+
+    noting_finalization(session, needed, call_and_print(session, command)).await
+}
+
+async fn call_and_print(session: &CliSession, command: UserCommand) -> CliResult {
     let mut secret_owner = None;
     if let UserCommand::Add { who: login, .. } | UserCommand::Passwd(login) = &command
         && (login.token || login.access_key)

@@ -19,15 +19,18 @@ pub enum Feature {
     ReplaceWaiting,
     /// Topics with `fair` or `key_max_leases`.
     FairKeys,
+    /// Grants of [`crate::access::Action::Read`].
+    ReadGrants,
 }
 
 impl Feature {
     /// Every feature, with the name that operators see and the first version that supports it.
-    const ALL: [(Self, &str, [u32; 3]); 4] = [
+    const ALL: [(Self, &str, [u32; 3]); 5] = [
         (Self::Finalization, "finalization", [0, 20, 0]),
         (Self::Schedules, "schedules", [0, 20, 0]),
         (Self::ReplaceWaiting, "replace_waiting", [0, 20, 0]),
         (Self::FairKeys, "fair_keys", [0, 20, 0]),
+        (Self::ReadGrants, "read_grants", [0, 22, 0]),
     ];
 
     /// The first release that supports the feature.

@@ -14,6 +14,7 @@ mod playbooks;
 mod printed_secrets;
 mod private_topics;
 mod quotas;
+mod readers;
 mod revocations;
 mod schedules;
 mod scrapers;

@@ -76,7 +76,7 @@ impl Api {
         name: &str,
         partition: Option<PartitionIndex>,
     ) -> Result<(CallPermits, Arc<Topic>), WireFault> {
-        let permits = self.enter(Operation::Consume, name).await?;
+        let permits = self.enter(Operation::Read, name).await?;
         let topic = resolve_topic_with_partition(self.ctx(), name, partition).await?;
         if self.caller.who.user().is_some() {
             let details = serde_json::json!({ "command": command, "name": name });

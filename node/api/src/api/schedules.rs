@@ -247,7 +247,7 @@ impl Api {
         }
         if !self
             .caller
-            .is_denied(self.ctx(), Operation::Consume, topic.name.as_str())
+            .is_denied(self.ctx(), Operation::Read, topic.name.as_str())
         {
             view.job = Some(definition.job.to_record());
         }

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Allowed {
-    /// The granted action: `produce`, `consume`, `create` or `admin`.
+    /// The granted action: `produce`, `read`, `consume`, `create` or `admin`.
     action: String,
     /// The grant's topics: names, or a prefix and `*`. `admin` without any is for everything.
     patterns: Option<Vec<String>>,

@@ -129,7 +129,7 @@ impl MetaState {
                 continue;
             };
             for (route, to) in self.routes_out_of(topic, name) {
-                if after.has_permission(Action::Consume, to.as_str()) {
+                if after.has_permission(Action::Read, to.as_str()) {
                     copies.push(ReadableCopy {
                         revoked: revoked.clone(),
                         from: from.clone(),
@@ -148,11 +148,11 @@ impl MetaState {
         }
     }
 
-    /// The topics that a user could consume before a change, and cannot after it.
+    /// The topics that a user could read before a change, and cannot after it.
     fn topics_lost(&self, before: &User, after: &User) -> BTreeSet<&TopicName> {
         let is_lost = |topic: &&TopicName| {
-            before.has_permission(Action::Consume, topic.as_str())
-                && !after.has_permission(Action::Consume, topic.as_str())
+            before.has_permission(Action::Read, topic.as_str())
+                && !after.has_permission(Action::Read, topic.as_str())
         };
 
         let mut lost = BTreeSet::new();

@@ -3,7 +3,7 @@
 //! A test compares it with the schema and the route table, and calls every entry with and without
 //! the grant.
 
-use super::Action::{self, Consume, Create, Produce};
+use super::Action::{self, Consume, Create, Produce, Read};
 
 /// The permission that an operation requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,18 +68,22 @@ operations! {
     Produce: RequiredPermission::Grant(Produce), ["produce", "produceFull", "POST /v1/topics/{topic}/produce", "POST /v1/topics/{topic}/records"];
     /// Ends a job by its dedup id. Unlike [`Self::Produce`], it is refused to removed nodes.
     Cancel: RequiredPermission::Grant(Produce), ["cancel", "POST /v1/topics/{topic}/cancel"];
-    /// Reads records, settles leases, and sees who holds them. A redrive also needs
-    /// [`Self::Produce`] for each record that it moves.
+    /// Reads records without leases, and sees who holds them.
+    Read: RequiredPermission::Grant(Read), [
+        "replay", "GET /v1/topics/{topic}/records",
+        "listConsumers", "listJobs", "GET /v1/topics/{topic}/consumers", "GET /v1/topics/{topic}/jobs",
+        "findJobs", "listKeys", "GET /v1/topics/{topic}/keys",
+    ];
+    /// Leases records and settles them. A redrive also needs [`Self::Produce`] for each record that
+    /// it moves.
     Consume: RequiredPermission::Grant(Consume), [
-        "consume", "ack", "nack", "extend", "postpone", "reject", "replay",
-        "GET /v1/topics/{topic}/consume", "POST /v1/topics/{topic}/ack", "GET /v1/topics/{topic}/records",
+        "consume", "ack", "nack", "extend", "postpone", "reject",
+        "GET /v1/topics/{topic}/consume", "POST /v1/topics/{topic}/ack",
         "POST /v1/topics/{topic}/leases", "POST /v1/topics/{topic}/acks", "POST /v1/topics/{topic}/unread",
         "POST /v1/topics/{topic}/nack", "POST /v1/topics/{topic}/nacks", "POST /v1/topics/{topic}/extend", "POST /v1/topics/{topic}/extends",
         "POST /v1/topics/{topic}/postpone", "POST /v1/topics/{topic}/postpones", "POST /v1/topics/{topic}/reject", "POST /v1/topics/{topic}/rejects",
-        "listConsumers", "listJobs", "GET /v1/topics/{topic}/consumers", "GET /v1/topics/{topic}/jobs",
         "POST /v1/topics/{topic}/redrive", "GET /v1/topics/{topic}/redrive", "DELETE /v1/topics/{topic}/redrive",
-        "findJobs", "redriveJob", "POST /v1/topics/{topic}/redrive-one",
-        "listKeys", "GET /v1/topics/{topic}/keys",
+        "redriveJob", "POST /v1/topics/{topic}/redrive-one",
     ];
     /// Creates a topic.
     CreateTopic: RequiredPermission::Grant(Create), ["createTopic", "createChild", "POST /v1/topics"];

@@ -36,6 +36,10 @@ fn a_grant_covers_its_action_and_pattern_only() {
         ("produce:a.*", Produce, "ab", false),
         ("produce:a", Produce, "a.b", false),
         ("produce:*", Consume, "a", false),
+        ("read:a", Operation::Read, "a", true),
+        ("read:a", Consume, "a", false),
+        ("consume:a", Operation::Read, "a", true),
+        ("produce:a", Operation::Read, "a", false),
         ("create:*", ChangeTopic, "a", false),
         ("admin:a*", ChangeTopic, "a", true),
         ("admin:a*", Order, "a", false),
@@ -57,7 +61,7 @@ fn a_grant_covers_its_action_and_pattern_only() {
         "produce:",
         "produce:**",
         "produce:*a",
-        "read:a",
+        "write:a",
         "produce:a b",
     ] {
         assert!(wrong.parse::<Grant>().is_err(), "{wrong}");

@@ -8,6 +8,7 @@
 //! finalisation is never undone; no member is older than the finalised release.
 
 use super::apply::{ApplyResult, bad_settings_refusal};
+use super::users::{AccessChange, Grant};
 use crate::features::Feature;
 use crate::ids::RaftIndex;
 use crate::meta::{Command, Member, MetaState, Refusal, Reply, Setting};
@@ -131,6 +132,7 @@ impl Command {
             | Self::PauseSchedule { .. }
             | Self::ClaimRuns { .. }
             | Self::CloseRuns { .. } => Vec::from([Feature::Schedules]),
+            Self::ChangeAccess { change, .. } => change.features(),
             // None of these waits for a finalisation.
             Self::Register { .. }
             | Self::MarkDead { .. }
@@ -153,7 +155,6 @@ impl Command {
             | Self::ForcePromote { .. }
             | Self::MarkReclaimed { .. }
             | Self::SetThrottle { .. }
-            | Self::ChangeAccess { .. }
             | Self::SetAtQuota { .. }
             | Self::AllowExtras
             | Self::AllowCompaction
@@ -162,6 +163,24 @@ impl Command {
             | Self::SetRebalancePaused { .. }
             | Self::IdentifyCluster { .. }
             | Self::Recovered { .. } => Vec::new(),
+        }
+    }
+}
+
+impl AccessChange {
+    /// A grant that is revoked counts too, since the log keeps the command even if it is refused.
+    fn features(&self) -> Vec<Feature> {
+        match self {
+            Self::Add { grants, .. } => grants.iter().filter_map(Grant::feature).collect(),
+            Self::Grants { revoke, grant } => {
+                let named = revoke.iter().flatten().chain(grant);
+                named.filter_map(Grant::feature).collect()
+            }
+            Self::Secret { .. }
+            | Self::Quota { .. }
+            | Self::Delete
+            | Self::Retire
+            | Self::Created { .. } => Vec::new(),
         }
     }
 }

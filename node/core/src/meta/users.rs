@@ -1,6 +1,7 @@
 //! Users and grants, as the metadata stores them. `crate::access` has their rules.
 
 use super::chunks::ChunkedMap;
+use crate::features::Feature;
 use crate::ids::{RaftIndex, TopicId, TopicName};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
@@ -35,11 +36,19 @@ pub enum Action {
     /// Allows everything on the matching topics. On `*`, also allows managing users and the
     /// cluster.
     Admin,
+    /// Allows replaying and listing records, and changes nothing. [`Self::Consume`] includes it.
+    Read,
 }
 
 impl Action {
     /// Every action that a grant can allow.
-    pub const ALL: [Self; 4] = [Self::Produce, Self::Consume, Self::Create, Self::Admin];
+    pub const ALL: [Self; 5] = [
+        Self::Produce,
+        Self::Read,
+        Self::Consume,
+        Self::Create,
+        Self::Admin,
+    ];
 
     /// The action's name.
     pub const fn as_str(self) -> &'static str {
@@ -48,7 +57,13 @@ impl Action {
             Self::Consume => "consume",
             Self::Create => "create",
             Self::Admin => "admin",
+            Self::Read => "read",
         }
+    }
+
+    /// Whether a grant of this action also allows `other`.
+    fn includes(self, other: Self) -> bool {
+        self == other || self == Self::Admin || (self, other) == (Self::Consume, Self::Read)
     }
 }
 
@@ -68,6 +83,13 @@ impl fmt::Display for Grant {
     }
 }
 
+impl Grant {
+    /// The feature that storing this grant needs, if any.
+    pub fn feature(&self) -> Option<Feature> {
+        (self.action == Action::Read).then_some(Feature::ReadGrants)
+    }
+}
+
 impl core::str::FromStr for Grant {
     type Err = String;
 
@@ -79,7 +101,7 @@ impl core::str::FromStr for Grant {
         let action = Action::ALL
             .into_iter()
             .find(|known| known.as_str() == action)
-            .ok_or("the actions are produce, consume, create and admin")?;
+            .ok_or("the actions are produce, read, consume, create and admin")?;
         if pattern != "*" && TopicName::parse(pattern.strip_suffix('*').unwrap_or(pattern)).is_err()
         {
             return Err("a pattern is a topic's name, or a prefix and *".into());
@@ -128,7 +150,7 @@ impl User {
     pub fn has_permission(&self, action: Action, name: &str) -> bool {
         self.grants
             .iter()
-            .filter(|grant| grant.action == action || grant.action == Action::Admin)
+            .filter(|grant| grant.action.includes(action))
             .any(|grant| {
                 grant
                     .pattern

@@ -2,7 +2,7 @@
 //! it.
 
 use super::{Secure, node, on_tokio};
-use narad_core::access::{Operation, Principal, RequiredPermission};
+use narad_core::access::{Action, Operation, Principal, RequiredPermission};
 use narad_schema::client_capnp::{Setting, node};
 use narad_wire::error::Subcode;
 use std::collections::BTreeSet;
@@ -137,7 +137,14 @@ fn every_method_and_route_needs_what_the_table_says() {
     );
 
     let tokens: Vec<_> = (0..)
-        .zip(["produce:x", "consume:x", "create:x", "admin:x", "admin"])
+        .zip([
+            "produce:x",
+            "read:x",
+            "consume:x",
+            "create:x",
+            "admin:x",
+            "admin",
+        ])
         .map(|(n, grant)| {
             (
                 grant,
@@ -191,6 +198,7 @@ fn every_method_and_route_needs_what_the_table_says() {
                 RequiredPermission::Nothing | RequiredPermission::Login => true,
                 // A child also needs `produce`.
                 RequiredPermission::Grant(_) if *way == "createChild" => admin,
+                RequiredPermission::Grant(Action::Read) if *grant == "consume:x" => true,
                 RequiredPermission::Grant(action) => admin || grant.starts_with(action.as_str()),
                 RequiredPermission::Creator => admin,
                 RequiredPermission::SameUser | RequiredPermission::Admin => *grant == "admin",

@@ -1,6 +1,7 @@
 //! Finalising an upgrade, and what waits for it.
 
 use super::*;
+use crate::access::AccessChange;
 use crate::features::Feature;
 use crate::release::Release;
 
@@ -87,6 +88,36 @@ fn a_new_setting_needs_its_release_finalised_and_a_default_does_not() {
     let needed = Some(Feature::FairKeys.since());
     assert_eq!(state.finalization_needed_for(&wrapped), needed);
     assert_eq!(state.finalization_needed_for(&create("a", 1, None)), None);
+}
+
+#[test]
+fn only_a_change_that_names_a_read_grant_needs_its_release() {
+    let state = world_of(&["0.22.0"]).state;
+
+    for (grant, needed) in [("read:a", Some(Release([0, 22, 0]))), ("consume:a", None)] {
+        let grants = || [grant.parse().unwrap()].into();
+        for change in [
+            AccessChange::Add {
+                hash: None,
+                grants: grants(),
+            },
+            AccessChange::Grants {
+                revoke: None,
+                grant: grants(),
+            },
+            AccessChange::Grants {
+                revoke: Some(grants()),
+                grant: [].into(),
+            },
+        ] {
+            let command = Command::ChangeAccess {
+                user: "ann".into(),
+                change,
+                at_ms: 0,
+            };
+            assert_eq!(state.finalization_needed_for(&command), needed);
+        }
+    }
 }
 
 #[test]
