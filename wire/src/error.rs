@@ -251,6 +251,15 @@ impl WireError {
         }
     }
 
+    /// Whether a replay has met records that it cannot have. It can go on after them.
+    pub fn is_replay_gap(&self) -> bool {
+        use Subcode::{BeyondEnd, RecordsDamaged, RecordsDeleted};
+        matches!(
+            self.subcode(),
+            Some(RecordsDeleted | RecordsDamaged | BeyondEnd)
+        )
+    }
+
     /// Whether the connection that the call used is of no more use.
     pub fn connection_lost(&self) -> bool {
         matches!(self, Self::Connect { .. } | Self::Disconnected { .. })

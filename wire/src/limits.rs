@@ -441,12 +441,20 @@ pub const WORKER_RETRY_DOUBLINGS: u32 = 8;
 
 const _: () = assert!((WORKER_WAIT_MS as u64) < WORKER_LAST_CALL_MS);
 
-/// The maximum number of records per replay response.
-pub const REPLAY_BATCH_RECORDS: u32 = 5_000;
-/// Bytes per replay response; see [`REPLAY_BATCH_RECORDS`].
-pub const REPLAY_BATCH_BYTES: u32 = 2 << 20;
+/// A replay's first page, which takes half a second at 2 Mbit/s.
+pub const REPLAY_FIRST_PAGE_BYTES: usize = 128 << 10;
+/// A smaller page would spend its time on round trips.
+pub const REPLAY_PAGE_MIN_BYTES: usize = 16 << 10;
+/// The time that a page should take. Probes wait behind it, and must not seem to go unanswered.
+pub const REPLAY_PAGE_TIME_MS: u64 = 500;
+/// How long a node holds a follower's replay: below the idle timeouts of load balancers.
+pub const REPLAY_WAIT_MS: u32 = 20_000;
+/// The least time from a follower's call that brought nothing to its next.
+pub const REPLAY_EMPTY_INTERVAL_MS: u64 = 250;
+/// How long a follower waits for a connection to a new owner, which may be out of its reach.
+pub const REPLAY_OWNER_DIAL_MS: u64 = 250;
 
-const _: () = assert!(REPLAY_BATCH_BYTES as usize <= READ_MAX_BYTES);
+const _: () = assert!(REPLAY_FIRST_PAGE_BYTES <= READ_MAX_BYTES);
 /// Maximum topics per worker. A job from the last topic costs one poll of each earlier topic.
 pub const WORKER_TOPICS_MAX: usize = 64;
 /// The highest weight of a topic in a worker's topic list. A higher one would act like strict

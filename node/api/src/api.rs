@@ -29,6 +29,7 @@ mod queues;
 pub(crate) mod records;
 pub(crate) mod redrive;
 pub(crate) mod relocation;
+mod replay;
 pub(crate) mod response_memory;
 mod roster;
 pub(crate) mod schedules;

@@ -22,6 +22,7 @@ mod query;
 mod queues;
 mod records;
 mod redrive;
+mod replay;
 mod reply;
 mod routes;
 mod schedules;

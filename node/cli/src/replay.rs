@@ -1,47 +1,57 @@
-//! `narad replay`: a partition's records from an offset, without leases.
+//! `narad replay`: a topic's records from an offset or a time, without leases.
 //!
-//! Invariants: offsets are printed as they are in the log; records that can no longer be read are
-//! counted and reported, never silently skipped; output that ends early is a failure, and its
-//! totals say how far it goes.
+//! Invariants: offsets are printed as they are in the log; no gap is silent; a replay without
+//! `--follow` ends where the logs ended when it began, and is a failure if it ends earlier.
+
+mod follow;
+mod offsets;
+mod printer;
 
 use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
 use crate::number::whole;
 use crate::terminal::interrupt::Interrupt;
-use crate::terminal::output::{BufferedStdout, ProgressDisplay, bytes_as_text_or_hex};
-use crate::terminal::totals::ThroughputTotals;
+use crate::terminal::output::bytes_as_text_or_hex;
+use crate::topic::check_partition_exists;
 use clap::Args;
+use futures::stream::{self, StreamExt};
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
 use narad_core::plural::count_with_noun;
 use narad_core::record::Record;
 use narad_text::time_parsing::parse_timestamp_or_age;
 use narad_text::units;
-use narad_wire::client::calls::ReplayRequest;
-use narad_wire::limits::READ_MAX_BYTES;
+use narad_wire::client::Replay;
+use narad_wire::error::{Subcode, WireError};
+use narad_wire::runtime::Tokio;
+use offsets::FirstOffsets;
+use printer::Printer;
 use serde_json::{Map, Value};
-use std::time::{Duration, Instant};
+use std::ops::RangeInclusive;
 
-/// Most records per replay request.
-const BATCH_RECORDS: u32 = 10_000;
+/// The ends of so many partitions are asked for at once: well within a connection's calls.
+const BEGUN_AT_ONCE: usize = 64;
 
 /// `narad replay`.
 #[derive(Debug, Args)]
 pub struct ReplayArgs {
     /// The topic
     pub topic: String,
-    /// The partition (default: one after the other)
+    /// The partition (default: all)
     #[arg(long, value_name = "P", value_parser = whole::<u32>(..))]
     pub partition: Option<u32>,
-    /// First offset, in the partition that --partition names
-    #[arg(long, value_name = "N", requires = "partition", value_parser = whole::<u64>(..))]
-    pub from: Option<u64>,
-    /// First record time: as 2026-11-29T14:30:00Z, as seconds or ms since 1970, or as an age like
-    /// 15m or 2h
+    /// First offset in the partition that --partition names, or in each partition, as in 0:120,1:85
+    #[arg(long, value_name = "N", value_parser = FirstOffsets::parse)]
+    pub from: Option<FirstOffsets>,
+    /// Leave out older records: as 2026-11-29T14:30:00Z, as seconds or ms since 1970, or as an age
+    /// like 15m or 2h
     #[arg(long, value_name = "TIME", value_parser = parse_timestamp_or_age)]
     pub from_time: Option<u64>,
-    /// Offset before which to stop (default: the end as it is when reached)
+    /// Offset before which to stop (default: the end as it is when the replay begins)
     #[arg(long, value_name = "M", requires = "partition", value_parser = whole::<u64>(..))]
     pub to: Option<u64>,
+    /// Go on with new records as they are stored, until Ctrl-C
+    #[arg(long)]
+    pub follow: bool,
 }
 
 /// Validates the replay's range arguments before any request is sent.
@@ -49,22 +59,79 @@ pub struct ReplayArgs {
 /// # Errors
 /// [`CliError`] of wrong usage.
 pub(crate) fn validate_range_args(args: &ReplayArgs) -> CliResult {
-    if args.to.is_some_and(|to| Some(to) < args.from) {
-        return Err(CliError::usage(
-            "--to is before --from",
-            "offsets count upwards",
-        ));
-    }
-    Ok(())
+    let (message, hint) = match (&args.from, args.partition) {
+        (Some(FirstOffsets::One(_)), None) => (
+            "an offset in --from needs its partition",
+            "add --partition P, or write --from PARTITION:OFFSET",
+        ),
+        (Some(FirstOffsets::Each(_)), Some(_)) => (
+            "--from names partitions, and so does --partition",
+            "give --from only the offset, or leave --partition out",
+        ),
+        (Some(FirstOffsets::One(from)), _) if args.to.is_some_and(|to| to < *from) => {
+            ("--to is before --from", "offsets count upwards")
+        }
+        _ => return Ok(()),
+    };
+    Err(CliError::usage(message, hint))
 }
 
-/// The progress of a replay.
-struct Tally {
-    printed: u64,
-    bytes: u64,
-    skipped: u64,
-    /// Offset of the next record.
-    at: u64,
+/// The topic as it was when the replay began.
+struct ReplayedTopic<'a> {
+    session: &'a CliSession,
+    name: &'a str,
+    id: u64,
+    partition_count: u32,
+    /// Reads nothing. All replays are its siblings, so that they look the owners up together.
+    first: Replay<Tokio>,
+}
+
+impl<'a> ReplayedTopic<'a> {
+    async fn locate(session: &'a CliSession, args: &'a ReplayArgs) -> CliResult<Self> {
+        let topic = session.locate(&args.topic).await?.topic;
+        if let Some(FirstOffsets::Each(offsets)) = &args.from {
+            check_partition_exists(&topic, offsets.keys().copied().max())?;
+        }
+
+        Ok(Self {
+            session,
+            name: &args.topic,
+            id: topic.id,
+            partition_count: topic.partitions.len() as u32,
+            first: session.replay(&args.topic, PartitionIndex(0), Offset(0), None),
+        })
+    }
+
+    fn partitions(&self, args: &ReplayArgs) -> RangeInclusive<u32> {
+        match args.partition {
+            Some(only) => only..=only,
+            None => 0..=self.partition_count.saturating_sub(1),
+        }
+    }
+
+    fn replay(&self, args: &ReplayArgs, partition: u32) -> Replay<Tokio> {
+        let from = Offset(args.first_offset(partition));
+        let to = args.to.map(Offset);
+        let replay = self.first.sibling(PartitionIndex(partition), from, to);
+        replay.from_time(WallMs(args.from_time.unwrap_or(0)))
+    }
+
+    /// `None` if no node tells. Fails if the name is another topic's by now, whose records the
+    /// latest requests may have read.
+    async fn count_partitions_again(&self) -> CliResult<Option<u32>> {
+        let Ok(now) = self.session.locate(self.name).await else {
+            return Ok(None);
+        };
+        if now.topic.id != self.id {
+            let name = self.name;
+            return Err(CliError::new(
+                "unknownTopic",
+                format!("the topic {name} was deleted and created again during the replay"),
+                "the output may have records of both; replay it again",
+            ));
+        }
+        Ok(Some(now.topic.partitions.len() as u32))
+    }
 }
 
 /// Runs `narad replay`.
@@ -76,53 +143,158 @@ pub(crate) async fn run_replay_command(
     args: ReplayArgs,
     interrupt: &mut Interrupt,
 ) -> CliResult {
-    let began = Instant::now();
-    let mut tally = Tally {
-        printed: 0,
-        bytes: 0,
-        skipped: 0,
-        at: args.from.unwrap_or(0),
-    };
-    let located = interrupt
-        .run_abortable_query(session.locate(&args.topic))
-        .await?;
-    let partitions = match args.partition {
-        Some(partition) => partition..=partition,
-        None => {
-            let partition_count = located.topic.partitions.len() as u32;
-            0..=partition_count.saturating_sub(1)
+    let locating = ReplayedTopic::locate(session, &args);
+    let topic = interrupt.run_abortable_query(locating).await?;
+
+    let mut printer = Printer::new(session.json, args.partition);
+    let first_offsets = topic
+        .partitions(&args)
+        .map(|at| (at, args.first_offset(at)));
+    printer.next_offsets.extend(first_offsets);
+
+    let printing = async {
+        match args.follow {
+            true => follow::follow(&topic, &args, &mut printer).await,
+            false => print_stored(&topic, &args, &mut printer).await,
         }
     };
+    let result = interrupt.unless_interrupted(printing).await;
+    printer.report();
 
-    let result = async {
-        for partition in partitions {
-            tally.at = args.from.unwrap_or(0);
-            pump(session, &args, partition, interrupt, &mut tally).await?;
+    let resume_hint = args.resume_hint(&printer.next_offsets);
+    match result {
+        None if args.follow => {
+            printer.progress.print_notice(&resume_hint);
+            Ok(())
         }
-        CliResult::Ok(())
+        None => Err(CliError::interrupted(
+            "the records counted above are printed, the ones behind them are not",
+            resume_hint,
+        )),
+        Some(Ok(())) => {
+            let checking = topic.count_partitions_again();
+            interrupt.run_abortable_query(checking).await?;
+            fail_if_records_skipped(printer.skipped)
+        }
+        Some(Err(Stop::Failed(error))) => {
+            if error.transient && printer.has_printed() {
+                printer.progress.print_notice(&resume_hint);
+            }
+            Err(error)
+        }
+        Some(Err(Stop::Resumable(mut error))) => {
+            // A replaced topic looks like a gap, and its offsets would mislead.
+            let checking = topic.count_partitions_again();
+            interrupt.run_abortable_query(checking).await?;
+            error.set_hint(resume_hint);
+            Err(error)
+        }
     }
-    .await;
+}
 
-    // A next offset means something only within one partition.
-    let next_offset = args.partition.map(|_| tally.at);
-    report(session.json, &tally, next_offset, began.elapsed());
-    result?;
+/// Why a replay has ended early.
+enum Stop {
+    /// It has met a gap, and can go on at the printer's offsets.
+    Resumable(CliError),
+    Failed(CliError),
+}
 
-    // Each request names the topic, so the later ones may have read its successor.
-    let now = interrupt
-        .run_abortable_query(session.locate(&args.topic))
-        .await;
-    if now.is_ok_and(|now| now.topic.id != located.topic.id) {
-        return Err(CliError::new(
-            "unknownTopic",
-            format!(
-                "the topic {} was deleted and created again during the replay",
-                args.topic
-            ),
-            "the output may have records of both; replay it again",
-        ));
+impl From<CliError> for Stop {
+    fn from(error: CliError) -> Self {
+        Self::Failed(error)
     }
-    fail_if_records_skipped(tally.skipped)
+}
+
+impl From<WireError> for Stop {
+    fn from(error: WireError) -> Self {
+        match error.is_replay_gap() {
+            true => Self::Resumable(error.into()),
+            false => Self::Failed(error.into()),
+        }
+    }
+}
+
+/// Prints one partition after the other.
+async fn print_stored(
+    topic: &ReplayedTopic<'_>,
+    args: &ReplayArgs,
+    printer: &mut Printer,
+) -> Result<(), Stop> {
+    for (partition, replay) in begin_all(topic, args, printer).await? {
+        print_partition(args, partition, replay, printer).await?;
+    }
+    Ok(())
+}
+
+/// Fixes all ends before the first record is printed, since the output may lead back into the
+/// topic. A gap is reported only after all have begun, so that one hint leads past them all.
+async fn begin_all(
+    topic: &ReplayedTopic<'_>,
+    args: &ReplayArgs,
+    printer: &mut Printer,
+) -> Result<Vec<(u32, Replay<Tokio>)>, Stop> {
+    let begin = async |partition| {
+        let mut replay = topic.replay(args, partition);
+        let oldest = replay.begin().await;
+        (partition, replay, oldest)
+    };
+    let beginnings = stream::iter(topic.partitions(args)).map(begin);
+    let mut beginnings = beginnings.buffered(BEGUN_AT_ONCE);
+
+    let mut replays = Vec::new();
+    let mut gap = None;
+    while let Some((partition, replay, oldest)) = beginnings.next().await {
+        printer.next_offsets.insert(partition, replay.position().0);
+        match oldest {
+            Ok(Offset(oldest)) if args.first_offset(partition) < oldest => {
+                let last = oldest - 1;
+                printer.progress.print_notice(&format!(
+                    "partition {partition}: offsets 0 to {last} are no longer kept (retention, trim or --delete-acked)"
+                ));
+            }
+            Ok(_) => {}
+            Err(error) if !error.is_replay_gap() => return Err(error.into()),
+            Err(error) if gap.is_some() => printer.progress.print_notice(&error.to_string()),
+            Err(error) => gap = Some(error),
+        }
+        replays.push((partition, replay));
+    }
+    gap.map_or(Ok(replays), |error| Err(error.into()))
+}
+
+async fn print_partition(
+    args: &ReplayArgs,
+    partition: u32,
+    mut replay: Replay<Tokio>,
+    printer: &mut Printer,
+) -> Result<(), Stop> {
+    let earlier_skipped = printer.skipped;
+    loop {
+        let result = replay.next().await;
+        if let Ok(Some(batch)) = &result {
+            printer.print(partition, batch)?;
+        }
+        printer.next_offsets.insert(partition, replay.position().0);
+        printer.skipped = earlier_skipped + replay.skipped();
+
+        let error = match result {
+            Ok(Some(_)) => continue,
+            Ok(None) => return Ok(()),
+            Err(error) => error,
+        };
+
+        // Damage fails the command at its end, so that the rest is saved. A user who has named no
+        // offset wants whatever is kept.
+        let may_go_on = match error.subcode() {
+            Some(Subcode::RecordsDamaged) => true,
+            Some(Subcode::RecordsDeleted) => args.first_offset(partition) == 0,
+            _ => false,
+        };
+        match error.fault() {
+            Some(fault) if may_go_on => printer.progress.print_notice(&fault.message),
+            _ => return Err(error.into()),
+        }
+    }
 }
 
 /// Fails if records were skipped.
@@ -138,103 +310,6 @@ pub(super) fn fail_if_records_skipped(skipped: u64) -> CliResult {
         ));
     }
     Ok(())
-}
-
-/// Prints one partition's records from `tally.at` on.
-async fn pump(
-    session: &CliSession,
-    args: &ReplayArgs,
-    partition: u32,
-    interrupt: &mut Interrupt,
-    tally: &mut Tally,
-) -> CliResult {
-    let mut out = BufferedStdout::new();
-    let progress = ProgressDisplay::for_streaming_output(session.json);
-    let began = Instant::now();
-    let to = args.to.unwrap_or(u64::MAX);
-    let mut from_time = WallMs(args.from_time.unwrap_or(0));
-
-    while tally.at < to {
-        let max_bytes = u32::try_from(READ_MAX_BYTES).expect("the limit fits");
-        let request = ReplayRequest {
-            partition: PartitionIndex(partition),
-            from: Offset(tally.at),
-            from_time,
-            to: Offset(to),
-            max_records: BATCH_RECORDS,
-            max_bytes,
-        };
-        let call = session.replay_once(&args.topic, request);
-        let Some(batch) = interrupt.unless_interrupted(call).await else {
-            out.flush()?;
-            return Err(CliError::interrupted(
-                "the records counted above are printed, the ones behind them are not",
-                format!("go on with --from {} --partition {partition}", tally.at),
-            ));
-        };
-        let batch = batch?;
-
-        // The time only finds the start. Later requests go on by offset.
-        from_time = WallMs(0);
-        if tally.at < batch.start.0 {
-            let gap_start = tally.at;
-            let gap_end = batch.start.0.min(to);
-            progress.print_notice(&format!(
-                "offsets {gap_start} to {} are no longer kept (retention, trim or --delete-acked)",
-                gap_end - 1
-            ));
-        }
-
-        for replayed in &batch.records {
-            if session.json {
-                let mut line = record_json(replayed.offset.0, &replayed.record);
-                if args.partition.is_none() {
-                    line["partition"] = partition.into();
-                }
-                out.write_json_line(&line)?;
-            } else {
-                out.write_record_line(&replayed.record.value)?;
-            }
-            tally.bytes += replayed.record.bytes() as u64;
-        }
-
-        tally.printed += batch.records.len() as u64;
-        tally.skipped += batch.skipped;
-        let is_stalled = batch.next.0 <= tally.at;
-        tally.at = batch.next.0.max(tally.at);
-        progress.set_message_if_terminal(format!(
-            "{} printed, {}",
-            count_with_noun(units::format_count(tally.printed), "record", "records"),
-            units::format_rate(units::average_bytes_per_s(tally.bytes, began.elapsed()))
-        ));
-
-        if is_stalled || batch.is_done(Offset(to)) {
-            break;
-        }
-    }
-    out.flush()
-}
-
-/// Prints the totals to standard error, apart from the records.
-fn report(as_json: bool, tally: &Tally, next: Option<u64>, took: Duration) {
-    let totals = ThroughputTotals {
-        records: tally.printed,
-        bytes: tally.bytes,
-        took,
-    };
-    if as_json {
-        let mut own = vec![("skipped", tally.skipped)];
-        own.extend(next.map(|next| ("next_offset", next)));
-        stderr_line!("{}", totals.to_json(&own));
-        return;
-    }
-    stderr_line!(
-        "narad: {} printed ({}){}",
-        count_with_noun(units::format_count(tally.printed), "record", "records"),
-        totals.format_throughput(),
-        next.map(|next| format!("; the next offset is {next}"))
-            .unwrap_or_default()
-    );
 }
 
 /// A record as a JSON line.

@@ -220,6 +220,9 @@ pub(crate) const REMOTE_SHORT_POLLS_MAX: usize = 16;
 
 /// Deadline of a call that the other node answers from memory.
 pub(crate) const PEER_CALL_TIMEOUT_MS: u64 = 3_000;
+/// How often a replay that waits at a partition without a log looks whether that has moved or was
+/// deleted. Only open partitions announce those events.
+pub(crate) const LOGLESS_PARTITION_CHECK_MS: u64 = 1_000;
 /// Deadline of a call that waits for the other node's disk.
 pub(crate) const PEER_APPEND_TIMEOUT_MS: u64 = 10_000;
 /// The pause before each probe of a failed partition. Its owner tries to open it no more often.

@@ -523,6 +523,7 @@ pub(crate) async fn forward_replay(
     member: &Member,
     topic: &str,
     range: ReplayRange,
+    wait_ms: u32,
     deadline: Duration,
 ) -> Result<ReplayBatch, WireError> {
     let mut request = node_of(pool, member).await?.replay_request();
@@ -537,9 +538,10 @@ pub(crate) async fn forward_replay(
         params.set_max_records(u32::try_from(range.max_records).unwrap_or(u32::MAX));
         params.set_max_bytes(u32::try_from(range.max_bytes).unwrap_or(u32::MAX));
         params.set_local_only(true);
+        params.set_wait_ms(wait_ms);
     }
 
-    ask!(pool, member, deadline, request, |answer| {
+    ask!(pool, member, deadline, request, wait_ms, |answer| {
         let records = answer
             .get_records()?
             .iter()

@@ -257,7 +257,7 @@ impl World {
                         Offset(0),
                         Some(Offset(partition.hwm)),
                     );
-                    while let Some(batch) = replay.next().await? {
+                    while let Some(batch) = crate::next_kept(&mut replay).await? {
                         let mut history = self.load.recorder.get();
                         for got in batch.records {
                             let place = ((topic.id, partition.index), got.offset.0);

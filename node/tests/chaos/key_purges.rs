@@ -219,7 +219,7 @@ async fn stored_jobs(client: &Client) -> Result<Vec<usize>, WireError> {
     let mut numbers = Vec::new();
     for partition in (0..PARTITIONS).map(PartitionIndex) {
         let mut replay = client.replay(PURGED_KEYS, partition, Offset(0), None);
-        while let Some(batch) = replay.next().await? {
+        while let Some(batch) = crate::next_kept(&mut replay).await? {
             numbers.extend(batch.records.iter().map(|job| number_of(&job.record)));
         }
     }

@@ -259,7 +259,7 @@ async fn owed_values(client: &Client, topic: &str) -> Result<Vec<Vec<u8>>, WireE
     let mut owed = BTreeMap::new();
     let mut replay = client.replay(topic, PartitionIndex(0), Offset(0), None);
 
-    while let Some(batch) = replay.next().await? {
+    while let Some(batch) = crate::next_kept(&mut replay).await? {
         for record in batch.records.into_iter().map(|job| job.record) {
             let name = record.key.filter(|_| topic == REPLACING);
             owed.insert(name.unwrap_or(record.value.clone()), record.value);

@@ -43,3 +43,16 @@ mod sqs;
 mod steps;
 mod upkeep;
 mod world;
+
+/// The next records that are kept. Retention and damage leave gaps, which the checkers judge by
+/// what is missing.
+async fn next_kept<R: narad_wire::runtime::Runtime>(
+    replay: &mut narad_wire::client::Replay<R>,
+) -> Result<Option<narad_wire::client::ReplayBatch>, narad_wire::error::WireError> {
+    loop {
+        match replay.next().await {
+            Err(error) if error.is_replay_gap() => {}
+            result => return result,
+        }
+    }
+}

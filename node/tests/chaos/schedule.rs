@@ -31,7 +31,7 @@ async fn stored_jobs(client: &Client) -> Result<Jobs, WireError> {
 
     for partition in &topic.partitions {
         let mut replay = client.replay(SCHEDULED, PartitionIndex(partition.index), Offset(0), None);
-        while let Some(batch) = replay.next().await? {
+        while let Some(batch) = crate::next_kept(&mut replay).await? {
             for job in batch.records {
                 let at = job.record.extras.header(RUN_AT_HEADER).unwrap();
                 times.push(str::from_utf8(at).unwrap().parse().unwrap());

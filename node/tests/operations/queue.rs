@@ -18,6 +18,7 @@ mod long_key_purges;
 mod purge_and_pause;
 mod rate_setting;
 mod replacing;
+pub(crate) mod replays;
 mod retention;
 mod retention_clocks;
 mod scattered_jobs;

@@ -450,21 +450,37 @@ pub async fn replay<R: Runtime>(
     topic: &str,
     ask: ReplayRequest,
 ) -> Result<ReplayBatch, WireError> {
-    replay_or_peek(runtime, node, deadline, topic, ask, false).await
+    replay_by(runtime, node, deadline, topic, ask, ReplayWay::AT_ONCE).await
 }
 
-/// As [`replay`]; `waiting_only` leaves out records that are acked or leased.
-pub(super) async fn replay_or_peek<R: Runtime>(
+/// How a replay reads.
+#[derive(Clone, Copy)]
+pub(super) enum ReplayWay {
+    /// At the end of the log, the node waits so long for a record.
+    Waiting { wait_ms: u32 },
+    /// Records that are acked or leased are left out.
+    Peek,
+}
+
+impl ReplayWay {
+    pub(super) const AT_ONCE: Self = Self::Waiting { wait_ms: 0 };
+}
+
+/// As [`replay`], in this way.
+pub(super) async fn replay_by<R: Runtime>(
     runtime: &R,
     node: &node::Client,
     deadline: Duration,
     topic: &str,
     query: ReplayRequest,
-    waiting_only: bool,
+    way: ReplayWay,
 ) -> Result<ReplayBatch, WireError> {
     let mut request = node.replay_request();
     let mut params = request.get();
-    params.set_waiting_only(waiting_only);
+    match way {
+        ReplayWay::Waiting { wait_ms } => params.set_wait_ms(wait_ms),
+        ReplayWay::Peek => params.set_waiting_only(true),
+    }
     params.set_topic(topic);
     params.set_partition(query.partition.0);
     params.set_from(query.from.0);

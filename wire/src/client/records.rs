@@ -168,7 +168,15 @@ impl<R: Runtime> Client<R> {
         ask: ReplayRequest,
     ) -> Result<ReplayBatch, WireError> {
         self.call_idempotent(async |node, _, time| {
-            calls::replay_or_peek(self.runtime(), &node, time, topic, ask, true).await
+            calls::replay_by(
+                self.runtime(),
+                &node,
+                time,
+                topic,
+                ask,
+                calls::ReplayWay::Peek,
+            )
+            .await
         })
         .await
     }
@@ -180,7 +188,7 @@ impl<R: Runtime> Client<R> {
         ask: ReplayRequest,
     ) -> Result<ReplayBatch, WireError> {
         self.call_idempotent(async |node, _, time| {
-            calls::replay_or_peek(self.runtime(), &node, time, topic, ask, false).await
+            calls::replay(self.runtime(), &node, time, topic, ask).await
         })
         .await
     }

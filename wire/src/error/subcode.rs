@@ -75,6 +75,12 @@ subcodes! {
     DedupIds = "dedup_ids",
     /// Records of a partition cannot be read. The topic's other partitions may be healthy.
     Unreadable = "unreadable",
+    /// A replay has come to offsets that are deleted.
+    RecordsDeleted = "records_deleted",
+    /// A replay has passed over damaged records.
+    RecordsDamaged = "records_damaged",
+    /// A log ends before an offset that a replay has named or seen.
+    BeyondEnd = "beyond_end",
 
     /// The call needs a topic with `dedup_until_done`.
     NotUntilDone = "not_until_done",

@@ -1,4 +1,4 @@
-//! Produce, consume, settle and replay.
+//! Produce, consume and settle.
 //!
 //! While a call waits, its memory is charged to the caller instead of the request message's.
 
@@ -11,11 +11,8 @@ use narad_base::clock::mono_ms;
 use narad_base::disk_gate::DiskPermit;
 use narad_base::faults;
 use narad_base::lookup::resolve_topic;
-use narad_base::messages::{
-    LeaseRef, LeaseRequest, ReplayBatch, ReplayRange, Settle, SettleAction,
-};
+use narad_base::messages::{LeaseRef, LeaseRequest, Settle, SettleAction};
 use narad_base::metrics::ConsumeOutcome;
-use narad_base::task;
 use narad_core::access::Operation;
 use narad_core::consumers::LeaseHolderHash;
 use narad_core::defaults::{AHEAD_MAX, VISIBILITY_MAX_MS};
@@ -469,38 +466,6 @@ impl Api {
             self.record_lease_extension(topic, consumer, lease);
         }
         Ok(results)
-    }
-
-    /// Reads stored records without leasing or consuming them.
-    pub(crate) async fn replay(
-        &self,
-        topic: &str,
-        mut range: ReplayRange,
-        local_only: bool,
-    ) -> Result<ReplayBatch, WireFault> {
-        range.max_records = range.max_records.clamp(1, BATCH_MAX_RECORDS);
-        range.max_bytes = range.max_bytes.clamp(1, READ_MAX_BYTES);
-        let _reservation = self.charge_call_memory(topic.len());
-        let _permit = self.enter(Operation::Consume, topic).await?;
-        let max_bytes = range.max_bytes;
-        let answer_permit = self
-            .reserve_response_memory(LargeResponseKind::Replay { max_bytes })
-            .await?;
-
-        let shard = self.shard().clone();
-        let topic = topic.to_owned();
-        let memory = self.response_memory.clone();
-        let reading = task::finish_even_if_cancelled("a replay", async move {
-            let _held = (answer_permit, memory);
-            super::move_retry::read_records_at_owner(&shard, &topic, range, local_only).await
-        });
-        let batch = reading.await?;
-
-        // The caller may go on to wait for a record.
-        if batch.records.is_empty() {
-            self.response_memory.release();
-        }
-        Ok(batch)
     }
 }
 

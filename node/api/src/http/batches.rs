@@ -1,10 +1,10 @@
-//! Batch routes that produce, lease or replay many records per request, as JSON lines.
+//! Batch routes that produce or lease many records per request, as JSON lines.
 
 use super::bodies::{BatchRequestBody, JsonLinesResponse, ResponseBody};
 use super::call::HttpCall;
 use super::outcomes::{BatchOutcomesResponse, Outcome, build_batch_response};
 use super::query::may_be_empty;
-use super::records::{self, Destination, LeaseParams, Message};
+use super::records::{Destination, LeaseParams, Message};
 use super::reply::{HandlerResult, Problem, Reply};
 use narad_shard::placed::ProducedRecordOutcome;
 use narad_text::json::line::{DecodedJsonRecord, NewRecord};
@@ -58,7 +58,7 @@ pub(super) async fn produce(
     build_batch_response(outcomes.collect())
 }
 
-const fn default_max() -> usize {
+pub(super) const fn default_max() -> usize {
     100
 }
 
@@ -133,38 +133,4 @@ pub(super) async fn consume(
         records: JsonLinesResponse::serialize_items(messages),
         acks,
     })
-}
-
-#[derive(Deserialize, JsonSchema)]
-pub(super) struct ReplayQuery {
-    partition: u32,
-    /// The first offset. The response is empty only at the end of the partition.
-    #[serde(default)]
-    offset: u64,
-    /// Most records to read; capped at 10,000.
-    #[serde(default = "default_max")]
-    max: usize,
-}
-
-pub(super) async fn replay(
-    call: &HttpCall<'_>,
-    mut query: ReplayQuery,
-    (): (),
-) -> HandlerResult<JsonLinesResponse<Message>> {
-    loop {
-        let batch =
-            records::replay_offset_range(call, query.partition, query.offset..u64::MAX, query.max)
-                .await?;
-        // Read on past damaged records, since an empty response means the end of the partition.
-        let has_advanced = batch.next.0 > query.offset;
-        if batch.records.is_empty() && has_advanced {
-            query.offset = batch.next.0;
-            continue;
-        }
-
-        let messages = batch.records.iter().map(|(offset, record)| {
-            Message::from_stored_record(call.args[0], query.partition, *offset, record.get())
-        });
-        return Ok(JsonLinesResponse::serialize_items(messages));
-    }
 }

@@ -237,7 +237,7 @@ impl HttpConnection {
 
     /// Polls the socket until the client disconnects, since hyper does not read while a request is
     /// being handled.
-    async fn until_hung_up(&self) {
+    pub(super) async fn until_hung_up(&self) {
         loop {
             sleep(limits::DISCONNECT_CHECK_INTERVAL).await;
             if self.has_hung_up() {

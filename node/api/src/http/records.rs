@@ -381,8 +381,8 @@ impl LeaseParams {
         self.ack.as_deref().filter(|handle| !handle.is_empty())
     }
 
-    /// Reads the record at an offset. Only leasing supports long polls, so this polls until the
-    /// record exists.
+    /// Reads the record at an offset. That may lie far beyond the end of the log, where no read
+    /// waits, so this polls until the record exists.
     async fn await_record(
         &self,
         call: &HttpCall<'_>,
@@ -408,8 +408,7 @@ impl LeaseParams {
         let wait_ms = parse_duration_ms("wait", self.wait.as_deref())?.min(WAIT_MAX_MS);
         let deadline = Instant::now() + Duration::from_millis(wait_ms.into());
         loop {
-            let batch =
-                replay_offset_range(call, partition, offset..offset.saturating_add(1), 1).await?;
+            let batch = read_one(call, partition, offset).await?;
             let time_left = deadline.saturating_duration_since(Instant::now());
             if offset < batch.hwm.0 || time_left.is_zero() || call.connection.has_hung_up() {
                 return Ok(batch);
@@ -419,18 +418,13 @@ impl LeaseParams {
     }
 }
 
-pub(super) async fn replay_offset_range(
-    call: &HttpCall<'_>,
-    partition: u32,
-    offsets: std::ops::Range<u64>,
-    max_records: usize,
-) -> HandlerResult<ReplayBatch> {
+async fn read_one(call: &HttpCall<'_>, partition: u32, offset: u64) -> HandlerResult<ReplayBatch> {
     let range = ReplayRange {
         partition: PartitionIndex(partition),
-        from: Offset(offsets.start),
+        from: Offset(offset),
         from_time: WallMs(0),
-        to: Offset(offsets.end),
-        max_records,
+        to: Offset(offset.saturating_add(1)),
+        max_records: 1,
         max_bytes: READ_MAX_BYTES,
         waiting_only: false,
     };
@@ -479,12 +473,8 @@ pub(super) async fn consume(
                 } else {
                     "damaged"
                 };
-                return Err(Problem::new(
-                    410,
-                    "gone",
-                    format!("the record at {offset} is {condition}"),
-                    format!("go on at offset {}", batch.next),
-                ));
+                let message = format!("the record at {offset} is {condition}");
+                return Err(Problem::gone(message, batch.next));
             }
 
             batch.records.first().map(|(offset, record)| {

@@ -66,6 +66,9 @@ pub(super) struct Problem {
     /// purge of a key goes on.
     #[serde(skip_serializing_if = "Option::is_none")]
     detail: Option<&'static str>,
+    /// With the code `gone`: the offset at which the partition's records go on.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    next_offset: Option<u64>,
     /// Advice on how to fix the error.
     pub(super) hint: String,
     /// A description of the error for people.
@@ -89,8 +92,17 @@ impl Problem {
             retry_after_ms: 0,
             code,
             detail: None,
+            next_offset: None,
             message: narad_text::user_input::redact_tokens(&message.into()),
             hint: hint.into(),
+        }
+    }
+
+    /// The error for records that are deleted or damaged.
+    pub(super) fn gone(message: String, next: narad_core::ids::Offset) -> Self {
+        Self {
+            next_offset: Some(next.0),
+            ..Self::new(410, "gone", message, format!("go on at offset {next}"))
         }
     }
 
@@ -196,6 +208,7 @@ impl From<WireFault> for Problem {
         };
 
         Self {
+            next_offset: None,
             status,
             code,
             detail: subcode.map(Subcode::as_str),

@@ -278,8 +278,11 @@ pub(super) async fn replay(
     };
     let topic = params.get_topic()?.to_string()?;
     let local_only = params.get_local_only();
+    let wait_ms = params.get_wait_ms();
     drop(message);
-    let batch = api.replay(&topic, range, local_only).await?;
+    let batch = api
+        .replay_or_wait(&topic, range, local_only, wait_ms)
+        .await?;
     let room = deliveries_message_bytes(batch.records.len(), batch.bytes());
     let records = batch.records.iter().map(|(_, record)| record);
     let (answer, writer) = RecordWriter::begin(records, room, || results.get());

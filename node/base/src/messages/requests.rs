@@ -98,6 +98,15 @@ pub enum ShardConsumerRequest {
         /// Receives the replayed records.
         answer: ReplySender<Result<ReplayBatch, WireFault>>,
     },
+    /// Waits until a partition has a record at an offset, or is no longer served here.
+    AwaitRecord {
+        /// The partition to watch.
+        key: PartitionKey,
+        /// The end of its log, as the caller knows it.
+        offset: narad_core::ids::Offset,
+        /// Is answered then. The wait ends when its receiver is dropped.
+        answer: ReplySender<()>,
+    },
 }
 
 impl From<ShardConsumerRequest> for ShardRequest {

@@ -204,9 +204,14 @@ impl ImportPartitionWriter<'_> {
         let index = PartitionIndex(self.index);
         let from = Offset(position.end_here);
         let mut replay = self.session.replay(name, index, from, Some(Offset(end)));
-        while !position.sent.is_empty()
-            && let Some(batch) = replay.next().await?
-        {
+        while !position.sent.is_empty() {
+            let batch = match replay.next().await {
+                Ok(Some(batch)) => batch,
+                Ok(None) => break,
+                // A record that can no longer be found is sent again.
+                Err(error) if error.is_replay_gap() => continue,
+                Err(error) => return Err(error.into()),
+            };
             for replayed in batch.records {
                 let digest = digest(&replayed.record);
                 if let Some((&offset, _)) = position
@@ -217,8 +222,8 @@ impl ImportPartitionWriter<'_> {
                     position.sent.remove(&offset);
                 }
             }
-            position.end_here = batch.next.0;
         }
+        position.end_here = replay.position().0;
         Ok(())
     }
 }

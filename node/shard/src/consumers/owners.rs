@@ -13,7 +13,7 @@ use narad_base::lookup::{read_barrier_with_timeout, resolve_topic_with_partition
 use narad_base::messages::{
     LeaseRef, ReplayBatch, ReplayRange, SettleAction, ShardConsumerRequest,
 };
-use narad_core::ids::{PartitionKey, ShardIndex};
+use narad_core::ids::{Offset, PartitionIndex, PartitionKey, ShardIndex};
 use narad_core::meta::{Member, MemberStatus, Topic};
 use narad_core::suspicion::Suspects;
 use narad_wire::error::{ErrorCode, WireError, WireFault};
@@ -312,7 +312,48 @@ pub async fn replay_from_owner(
     let owner = state.members.get(&assignment.owner).filter(|_| !local_only);
     let owner = owner.ok_or_else(|| faults::not_owner(&state, key))?;
     let timeout = Duration::from_millis(PEER_APPEND_TIMEOUT_MS);
-    peers::forward_replay(&shard.pool, owner, name, range, timeout)
+    peers::forward_replay(&shard.pool, owner, name, range, 0, timeout)
         .await
         .map_err(WireError::into_fault)
+}
+
+/// Waits up to `time` for a partition to get a record at this offset, the end of its log. It may
+/// end early, as at a move or a failure. The caller's next read tells why.
+pub async fn wait_for_record(
+    shard: &Shard,
+    name: &str,
+    (partition, offset): (PartitionIndex, Offset),
+    time: Duration,
+) {
+    let state = shard.ctx.applied_metadata();
+    let Some(&topic) = state.names.get(name) else {
+        return;
+    };
+    let key = PartitionKey { topic, partition };
+    let owner = state.assignment(key).map(|assignment| &assignment.owner);
+    let Some(owner) = owner.and_then(|id| state.members.get(id)).cloned() else {
+        return;
+    };
+    // The wait must not keep an old version of the metadata alive.
+    drop(state);
+
+    if owner.id == shard.ctx.id {
+        let request = |answer| ShardConsumerRequest::AwaitRecord {
+            key,
+            offset,
+            answer,
+        };
+        let arrived = pin!(shard.channel_of(key).send_and_await_reply(request));
+        select(arrived, pin!(glommio::timer::sleep(time))).await;
+        return;
+    }
+
+    // The range is empty, because no memory is reserved for records.
+    let range = ReplayRange {
+        to: offset,
+        ..ReplayRange::single_record((partition, offset))
+    };
+    let wait_ms = u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
+    let timeout = time + Duration::from_millis(PEER_APPEND_TIMEOUT_MS);
+    let _ = peers::forward_replay(&shard.pool, &owner, name, range, wait_ms, timeout).await;
 }

@@ -1,10 +1,14 @@
 //! Serves the consume, settle and replay requests that other shards send to this one.
 
-use crate::Shard;
+use crate::limits::LOGLESS_PARTITION_CHECK_MS;
+use crate::{Shard, sleep_ms};
+use futures::future::{Either, select};
 use narad_base::messages::{ReplayBatch, ReplayRange, ShardConsumerRequest};
-use narad_core::ids::PartitionKey;
+use narad_base::task;
+use narad_core::ids::{Offset, PartitionKey};
 use narad_core::reclaim::partition_log_was_created;
 use narad_wire::error::WireFault;
+use std::pin::pin;
 use std::rc::Rc;
 
 pub(crate) async fn handle_delivery_request(shard: Rc<Shard>, request: ShardConsumerRequest) {
@@ -32,6 +36,22 @@ pub(crate) async fn handle_delivery_request(shard: Rc<Shard>, request: ShardCons
         ShardConsumerRequest::Replay { key, range, answer } => {
             let _ = answer.send(Box::pin(replay(&shard, key, range)).await);
         }
+        ShardConsumerRequest::AwaitRecord {
+            key,
+            offset,
+            mut answer,
+        } => {
+            // This request's permit would be held for the whole wait. The caller's long poll bounds
+            // these tasks instead.
+            task::spawn("a waiting replay", async move {
+                select(
+                    pin!(until_record(&shard, key, offset)),
+                    pin!(answer.closed()),
+                )
+                .await;
+                let _ = answer.send(());
+            });
+        }
     }
 }
 
@@ -42,18 +62,35 @@ async fn replay(
 ) -> Result<ReplayBatch, WireFault> {
     match shard.get_open_partition(key) {
         Ok(partition) => partition.replay(range).await,
-        Err(fault) => {
-            let state = shard.ctx.applied_metadata();
-            match state.assignment(key) {
-                // The partition was never appended to, so it is empty rather than failed.
-                Some(assignment)
-                    if shard.node_owns_partition(assignment)
-                        && !partition_log_was_created(assignment) =>
-                {
-                    Ok(ReplayBatch::default())
+        Err(_) if owns_without_log(shard, key) => Ok(ReplayBatch::default()),
+        Err(fault) => Err(fault),
+    }
+}
+
+/// Such a partition was never appended to, so it is empty rather than failed.
+fn owns_without_log(shard: &Shard, key: PartitionKey) -> bool {
+    let state = shard.ctx.applied_metadata();
+    state.assignment(key).is_some_and(|assignment| {
+        shard.node_owns_partition(assignment) && !partition_log_was_created(assignment)
+    })
+}
+
+/// Ends when the log has grown past `offset`, or when a read would have something else to say.
+async fn until_record(shard: &Rc<Shard>, key: PartitionKey, offset: Offset) {
+    let signals = shard.topic_signals(key.topic);
+    loop {
+        let changed = pin!(signals.changes.notified());
+        match shard.get_open_partition(key) {
+            Ok(partition) if partition.may_consume() => {
+                let grown = pin!(partition.log.wait_past(offset));
+                if let Either::Left(_) = select(grown, changed).await {
+                    return;
                 }
-                _ => Err(fault),
             }
+            Err(_) if owns_without_log(shard, key) => {
+                select(changed, pin!(sleep_ms(LOGLESS_PARTITION_CHECK_MS))).await;
+            }
+            Ok(_) | Err(_) => return,
         }
     }
 }

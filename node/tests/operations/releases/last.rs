@@ -120,6 +120,38 @@ fn the_command_guards_unfinished_jobs_where_its_node_does_not() {
 
 #[test]
 #[ignore = "needs an earlier release: scripts/releases.sh runs it"]
+fn a_follower_of_an_old_owner_gets_its_records_and_does_not_spin() {
+    let cluster = mixed_pair("mixed-follow", LAST, "n1");
+    let old = &cluster.nodes[0];
+    crate::run(&old.addr(), "cluster pause");
+    crate::run(&old.addr(), "topic create t --partitions 1");
+    crate::move_to(&old.addr(), "n1");
+    let replays = || old.metric("narad_calls_total{call=\"replay\"").unwrap_or(0);
+
+    let began = std::time::Instant::now();
+    let mut reader = crate::queue::replays::Reader::start(&old.addr(), "replay t --follow");
+    let waiting = "/v1/topics/t/records?partition=0&wait=1s";
+    assert_eq!(
+        cluster.nodes[1].http("GET", waiting),
+        Some((200, String::new()))
+    );
+    wait_for("the follower has asked again", || {
+        (replays() >= 25).then_some(())
+    });
+
+    // A slow machine only makes fewer calls.
+    assert!(
+        replays() <= 20 + 10 * began.elapsed().as_secs(),
+        "{}",
+        replays()
+    );
+    let lines = crate::numbered("new", 3);
+    crate::produce(&old.addr(), "t", &lines);
+    assert_eq!(reader.take(3), lines);
+}
+
+#[test]
+#[ignore = "needs an earlier release: scripts/releases.sh runs it"]
 fn its_surface_is_listed() {
     assert_surface_listed(LAST);
 }
