@@ -38,6 +38,8 @@ export interface Request {
   giveUpAtMs?: number;
   /** Requests that may wait for the same thing. They cannot use up the connections of others. */
   pool?: string | undefined;
+  /** Closes the request's connection. */
+  signal?: AbortSignal | undefined;
 }
 
 export interface Answer {
@@ -216,6 +218,7 @@ export class Endpoint {
       headers,
       agent: this.#agent,
       pool,
+      signal: request.signal,
     };
     const tlsOptions = this.#credentials?.tlsOptions;
     if (tlsOptions) Object.assign(options, tlsOptions, { checkServerIdentity: this.#checkName });

@@ -50,6 +50,18 @@ export class BulkError extends NaradError {
   }
 }
 
+/** A replay has met deleted or damaged records. */
+export class GapError extends NaradError {
+  override name = "GapError";
+  /** Where a new replay can begin. */
+  readonly nextOffset: number;
+
+  constructor(message: string, nextOffset: number) {
+    super("gone", message, `go on at offset ${nextOffset}`);
+    this.nextOffset = nextOffset;
+  }
+}
+
 /** Throw it to fail a job, with `delayMs` in place of the topic's backoff. */
 export class Retry extends Error {
   override name = "Retry";
@@ -99,7 +111,7 @@ function shareAmongCopies(name: string, kind: { prototype: Error }): void {
 }
 
 // A minifier renames classes, but not these keys.
-const SHARED = { NaradError, UnknownOutcomeError, BulkError, Retry, Postpone, Reject };
+const SHARED = { NaradError, UnknownOutcomeError, BulkError, GapError, Retry, Postpone, Reject };
 for (const [name, kind] of Object.entries(SHARED)) shareAmongCopies(name, kind);
 
 const NOT_DONE_YET = new Set([
@@ -121,11 +133,14 @@ export function isTransient(error: NaradError): boolean {
 export interface Problem {
   code: string;
   detail?: string;
+  next_offset?: number;
   message: string;
   hint: string;
 }
 
-export function errorOf({ code, detail, message, hint }: Problem, retryAfter?: string): NaradError {
+export function errorOf(problem: Problem, retryAfter?: string): NaradError {
+  const { code, detail, message, hint } = problem;
+  if (problem.next_offset !== undefined) return new GapError(message, problem.next_offset);
   if (detail === "unconfirmed") return new UnconfirmedError(code, message, hint);
 
   // Every 503 has a `Retry-After`, but only after `busy` would an earlier retry do harm.

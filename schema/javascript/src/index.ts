@@ -1,4 +1,12 @@
-export { BulkError, NaradError, Postpone, Reject, Retry, UnknownOutcomeError } from "./errors.js";
+export {
+  BulkError,
+  GapError,
+  NaradError,
+  Postpone,
+  Reject,
+  Retry,
+  UnknownOutcomeError,
+} from "./errors.js";
 export { Queue } from "./queue.js";
 export type {
   Added,
@@ -10,6 +18,8 @@ export type {
   KeyJobs,
   Keys,
   QueueOptions,
+  Replayed,
+  ReplayOptions,
   Schedule,
   ScheduleOptions,
   TopicSettings,

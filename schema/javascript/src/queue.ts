@@ -15,6 +15,7 @@ import {
   type PurgedLine,
 } from "./keys.js";
 import { type NewJob, Outbox } from "./outbox.js";
+import { replay } from "./replay.js";
 import { decodeSchedule, encodeSchedule, type ScheduleLine } from "./schedules.js";
 import type {
   Added,
@@ -22,6 +23,8 @@ import type {
   JobOptions,
   Keys,
   QueueOptions,
+  Replayed,
+  ReplayOptions,
   Schedule,
   ScheduleOptions,
   TopicSettings,
@@ -137,6 +140,15 @@ export class Queue<Data = unknown> {
     if (!(answer instanceof NaradError)) return (answer.lines[0] as { outcome: "waiting" }).outcome;
     if (answer.code === "unknownJob") return undefined;
     throw answer;
+  }
+
+  /**
+   * Reads a partition's records without leasing them, also finished ones. It throws a `GapError` at
+   * deleted offsets and damaged records.
+   */
+  replay(partition: number, options: ReplayOptions = {}): AsyncIterableIterator<Replayed<Data>> {
+    const source = { cluster: this.#cluster, topicPath: this.#path, giveUpMs: this.#giveUpMs };
+    return replay(source, partition, options);
   }
 
   /**

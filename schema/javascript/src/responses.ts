@@ -23,6 +23,7 @@ const isPurged = (line: Line): boolean =>
 const SHAPES = {
   outcomes: { statuses: [200, 207], isBatch: true, fits: isOutcome },
   leases: { statuses: [200], isBatch: true, fits: (line) => "receipt_handle" in line },
+  records: { statuses: [200], isBatch: true, fits: (line) => typeof line.offset === "number" },
   topic: { statuses: [200], isBatch: false, fits: isTopic },
   created: { statuses: [201], isBatch: false, fits: isTopic },
   cancelled: { statuses: [200], isBatch: false, fits: (line) => typeof line.outcome === "string" },

@@ -151,7 +151,8 @@ export interface Added {
   resent: boolean;
 }
 
-export interface Job<Data = unknown> {
+/** A stored job, as a replay reads it. */
+export interface Replayed<Data = unknown> {
   /**
    * What was added. A value that is no JSON comes as a string, or as bytes if it is no text. An
    * integer beyond `Number.MAX_SAFE_INTEGER` comes as a `bigint`. Reading this throws if the data
@@ -169,6 +170,22 @@ export interface Job<Data = unknown> {
   readonly dedupId: string | undefined;
   /** When the job was added, in ms since 1970. */
   readonly timestampMs: number;
+}
+
+export interface ReplayOptions {
+  /** The first offset. Default: 0, the oldest record that is kept. */
+  from?: number | undefined;
+  /** The offset before which to stop. */
+  to?: number | undefined;
+  /** Leaves out older records. */
+  fromTime?: Date | undefined;
+  /** Waits for new records. Otherwise the replay ends where the log ended when it began. */
+  follow?: boolean | undefined;
+  /** Ends the replay, which then throws the signal's reason. */
+  signal?: AbortSignal | undefined;
+}
+
+export interface Job<Data = unknown> extends Replayed<Data> {
   /** The deliveries so far, this one included. */
   readonly deliveries: number;
   /** The job was cancelled, or may run elsewhere. A long handler should return then. */

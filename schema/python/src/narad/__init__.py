@@ -7,7 +7,7 @@ The layers, from the bottom: `_process`, `_protocol`, `_connection`, `_client`, 
 from ._asyncio import Client
 from ._blocking.client import BlockingClient
 from ._credentials import Credentials
-from ._errors import TRY_AGAIN, UNKNOWN, NaradError, Postpone, ProduceError, Reject, Retry
+from ._errors import TRY_AGAIN, UNKNOWN, GapError, NaradError, Postpone, ProduceError, Reject, Retry
 from ._records import Delivery, Lease, Placed, Record, Replayed, schema
 from ._views import (
     Backlog,
@@ -48,6 +48,7 @@ __all__ = [
     "Delivery",
     "Expiring",
     "FoundJobs",
+    "GapError",
     "Job",
     "Jobs",
     "KeyJobs",

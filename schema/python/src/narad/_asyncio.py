@@ -11,11 +11,12 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from datetime import timedelta
 from typing import Any
 
-from ._client.calls import LAST_OFFSET, Calls
+from ._client.calls import Calls
+from ._client.replay import LAST_OFFSET, ReplayCursor
 from ._client.state import ClientState, LoopStates
 from ._connection.channel import Channel
 from ._errors import NaradError
-from ._numbers import Millis, count
+from ._numbers import Millis
 from ._process import fork
 from ._process.signals import handle_stop_signals
 from ._records import Delivery, Replayed
@@ -122,18 +123,24 @@ class Client(Calls):
             raise error
 
     async def replay(
-        self, topic: str, partition: int, start: int = 0, end: int = LAST_OFFSET, from_time_ms: int = 0
+        self,
+        topic: str,
+        partition: int,
+        start: int = 0,
+        end: int = LAST_OFFSET,
+        from_time_ms: int = 0,
+        *,
+        follow: bool = False,
     ) -> AsyncIterator[Replayed]:
-        """Reads a partition without leases, from the offset `start` up to `end` (exclusive) or to its last record.
+        """Reads a partition without leases, from the offset `start` up to `end` (exclusive).
 
-        With `from_time_ms` it begins at the first record from `start` on whose time is that or later.
+        It ends where the log ended when it began. With `follow`, it waits for new records instead.
+        `from_time_ms` leaves out older records. A `start` of 0 means the oldest record that is kept.
+        Other deleted offsets raise `GapError`, and so do damaged records.
         """
-        start = count("start", start, most=LAST_OFFSET)
-        end = count("end", end, most=LAST_OFFSET)
-        while start < end:
-            page, start = await self._replay_page(topic, partition, start, end, from_time_ms)
-            from_time_ms = 0
-            for replayed in page:
+        cursor = ReplayCursor(topic, partition, start, end, from_time_ms, follow)
+        while cursor.has_more():
+            for replayed in cursor.accept(await self._replay_page(cursor)):
                 yield replayed
 
     async def connected(self) -> Any:

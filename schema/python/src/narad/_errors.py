@@ -129,6 +129,12 @@ class ProduceError(NaradError):
         return ProduceError, (self.results,)
 
 
+class GapError(NaradError):
+    """A replay has met deleted or damaged records. A new one can begin at `next_offset`."""
+
+    next_offset: int = 0
+
+
 class Retry(Exception):
     """Raised by a worker's handler: deliver the record again after a delay.
 

@@ -18,11 +18,12 @@ from datetime import timedelta
 from types import CoroutineType
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from .._client.calls import LAST_OFFSET, Calls
+from .._client.calls import Calls
+from .._client.replay import LAST_OFFSET, ReplayCursor
 from .._connection.waiting import spawn, with_timeout
 from .._credentials import Credentials
 from .._errors import NaradError
-from .._numbers import Millis, Seconds, count, seconds
+from .._numbers import Millis, Seconds, seconds
 from .._process.green import native_thread_id
 from .._process.signals import handle_stop_signals
 from .._records import Delivery, Record, Replayed, read_deliveries
@@ -291,15 +292,19 @@ class BlockingClient:
     _replay_page = _blocking(Calls._replay_page)
 
     def replay(
-        self, topic: str, partition: int, start: int = 0, end: int = LAST_OFFSET, from_time_ms: int = 0
+        self,
+        topic: str,
+        partition: int,
+        start: int = 0,
+        end: int = LAST_OFFSET,
+        from_time_ms: int = 0,
+        *,
+        follow: bool = False,
     ) -> Iterator[Replayed]:
         """As `Client.replay`."""
-        start = count("start", start, most=LAST_OFFSET)
-        end = count("end", end, most=LAST_OFFSET)
-        while start < end:
-            page, start = self._replay_page(topic, partition, start, end, from_time_ms)
-            from_time_ms = 0
-            yield from page
+        cursor = ReplayCursor(topic, partition, start, end, from_time_ms, follow)
+        while cursor.has_more():
+            yield from cursor.accept(self._replay_page(cursor))
 
     def work(
         self,

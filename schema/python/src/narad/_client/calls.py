@@ -7,7 +7,9 @@ node. Its `ahead` asks for up to that many records beyond `max_records`, which a
 
 from __future__ import annotations
 
+import asyncio
 import inspect
+import time
 from collections.abc import Callable, Iterable
 from datetime import timedelta
 from functools import partial
@@ -32,19 +34,16 @@ from .._errors import (
 from .._extras import Text, give_id, give_random_ids, id_bytes
 from .._numbers import UINT32_MAX, UINT64_MAX, Millis, count, duration, millis, remaining_ms
 from .._records import (
-    FLOAT_MS_MIN,
     Delivery,
     Fields,
     Placed,
     Record,
-    Replayed,
     as_bytes,
     lease_fields,
     read_acked_and_deliveries,
     read_deliveries,
     read_placed,
     read_placed_full,
-    read_record,
     read_settled,
     record_fields,
 )
@@ -53,6 +52,7 @@ from .base import Unsettled
 from .existing import check_existing
 from .listing import JobState, read_found_jobs, read_jobs, read_keys, schema_state
 from .poll_router import PLAIN_WAIT_MAX_MS
+from .replay import LAST_OFFSET, Page, ReplayCursor, read_page
 from .schedules import ScheduleCalls
 from .settings import (
     Setting,
@@ -70,7 +70,8 @@ ReadDeliveries = Callable[[Any], list[Delivery]]
 #: The results of a poll's acks, and its records. The records are None if the poll has failed.
 Polled = tuple[list[Optional[NaradError]], Optional[list[Delivery]]]
 
-LAST_OFFSET = UINT64_MAX
+#: The least time from a follower's call that brought nothing to its next.
+_EMPTY_REPLAY_S = 0.25
 #: How long a node may wait for the others during a purge.
 _PURGE_S = 15.0
 #: The most bytes that a worker's poll asks for. It is the schema's default.
@@ -667,28 +668,15 @@ class Calls(ScheduleCalls):
             lambda node: node.locate(topic), lambda answer: WorkerSettings.read(answer.topic.settings)
         )
 
-    async def _replay_page(
-        self, topic: str, partition: int, start: int, end: int, from_time_ms: int
-    ) -> tuple[list[Replayed], int]:
-        """Returns a page of a replay and the next page's offset, or `end` after the last."""
-        partition = count("partition", partition)
+    async def _replay_page(self, cursor: ReplayCursor) -> Page:
+        """Returns the next page of a replay."""
+        began = time.monotonic()
+        page = await self._call(cursor.send, read_page, TRANSIENT, wait_s=cursor.wait_ms / 1000)
 
-        whole_ms: float = from_time_ms
-        if isinstance(from_time_ms, float):
-            if 0 < from_time_ms < FLOAT_MS_MIN:
-                message = f"from_time_ms counts milliseconds since 1970, and {from_time_ms} looks like seconds"
-                warn(message)
-            whole_ms = from_time_ms // 1
-        from_time_ms = count("from_time_ms", whole_ms, most=UINT64_MAX)
-
-        def read(answer: Any) -> tuple[list[Replayed], int]:
-            page = [Replayed(stored.offset, read_record(stored.record)) for stored in answer.records]
-            # `hwm` is the partition's end. An answer that does not advance also ends the replay.
-            has_more = start < answer.next < answer.hwm
-            next_offset = answer.next if has_more else end
-            return page, next_offset
-
-        return await self._call(lambda node: node.replay(topic, partition, start, end, fromTimeMs=from_time_ms), read)
+        # A node of 0.21.0 does not wait.
+        if cursor.is_idle(page):
+            await asyncio.sleep(max(began + _EMPTY_REPLAY_S - time.monotonic(), 0))
+        return page
 
 
 # Python's errors about arguments show these names, and users know only `Client`.
