@@ -10,17 +10,20 @@ use std::rc::Rc;
 use std::sync::Arc;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
+/// Tokio's lock is fair: callers get it in the order in which they asked.
+type FairLock = Arc<Mutex<()>>;
+
 #[derive(Default)]
 pub(super) struct BatchOrder {
-    /// A fair lock, which a batch holds while it chooses its node.
-    choosing: Arc<Mutex<()>>,
-    /// For each node, a fair lock that its first batch holds until the answer. `None` stands for
-    /// the client's preferred node.
-    first_calls: RefCell<HashMap<Option<Rc<str>>, Arc<Mutex<()>>>>,
+    /// A batch holds this while it chooses its node.
+    choosing: FairLock,
+    /// For each node, a lock that its first batch holds until the answer. `None` stands for the
+    /// client's preferred node.
+    first_calls: RefCell<HashMap<Option<Rc<str>>, FairLock>>,
 }
 
 /// A free lock is taken without a wait, where tokio might first yield to a later batch.
-async fn lock(mutex: Arc<Mutex<()>>) -> OwnedMutexGuard<()> {
+async fn lock(mutex: FairLock) -> OwnedMutexGuard<()> {
     match mutex.clone().try_lock_owned() {
         Ok(guard) => guard,
         Err(_) => mutex.lock_owned().await,
