@@ -21,6 +21,7 @@ use crate::rig::running;
 use crate::stop::Stop;
 use drains::{Drain, DrainPlan};
 use narad_cli::{GlobalArgs, stderr_line};
+use narad_core::plural::count_with_noun;
 use narad_text::units::format_size;
 use nodes::{Node, NodeMachine};
 use outcome::Outcome;
@@ -79,14 +80,14 @@ pub async fn run(args: &ClusterRunArgs, stop: &Stop) -> Result<bool, RigError> {
 fn announce(args: &ClusterRunArgs, mover: &Mover, budget: &Budget) {
     let ids = Vec::from_iter(mover.nodes.iter().map(|node| node.id.as_str()));
     stderr_line!(
-        "This measures {} for about {} minutes. It will\n\
+        "This measures {} for about {}. It will\n\
          * write test topics named *{SUFFIX}, up to {} at a time on a node, and delete them;\n\
          * move them between the nodes at full speed, which can slow down your clients;\n\
          * pause rebalancing and change the throttle, and restore both;\n\
          * save its report in {}.\n\
          None of your partitions moves.",
         ids.join(", "),
-        budget.whole.as_secs().div_ceil(60),
+        count_with_noun(budget.whole.as_secs().div_ceil(60), "minute", "minutes"),
         format_size(budget.room_bytes),
         args.out.display(),
     );

@@ -53,11 +53,11 @@ struct Cli {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Measure a running cluster by real moves: syncs, bandwidth, freezes and drains
-    Cluster(ClusterRunArgs),
+    Cluster(Box<ClusterRunArgs>),
     /// Load on a running cluster, with proof by content that nothing is lost
     Check(CheckCommand),
     /// Freeze of moves against W/B and size, on a cluster of its own
-    Freeze(FreezeArgs),
+    Freeze(Box<FreezeArgs>),
     /// A partition log on this disk against a raw io_uring loop, with bars
     Storage(StorageArgs),
     /// Produce against a bare echo and the bare disk, with bars

@@ -104,10 +104,11 @@ mod tests {
     fn plan(node: &str) -> DrainPlan {
         let mut view = PlanView::default();
         for to in ["n1", "n2", "n3"].into_iter().filter(|to| *to != node) {
-            let mut step = PlanStepView::default();
-            step.to = to.into();
-            step.bytes = 500;
-            view.steps.push(step);
+            view.steps.push(PlanStepView {
+                to: to.into(),
+                bytes: 500,
+                ..PlanStepView::default()
+            });
         }
         view.total_steps = 2;
         view.total_bytes = 1_000;

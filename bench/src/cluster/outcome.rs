@@ -12,6 +12,9 @@ use narad_text::units::{
 };
 use serde::Serialize;
 
+/// A row says so if the writer has reached less than this part of its W/B.
+const RATIO_REACHED_MIN: f64 = 0.8;
+
 #[derive(Debug, Serialize)]
 pub(super) struct Outcome {
     pub(super) nodes: Vec<Node>,
@@ -112,7 +115,13 @@ impl Outcome {
             "",
         ]);
         for point in &self.freezes {
+            let mut remarks = Vec::new();
+            if point.ratio < point.wanted_ratio * RATIO_REACHED_MIN {
+                remarks.push(format!("fell short of {:.2}", point.wanted_ratio));
+            }
             let on_link = point.link_freeze_us.map(format_micros);
+            remarks.extend(on_link.map(|time| format!("throttled; on a link {time}")));
+
             rows.add_row([
                 format!("{:.2}", point.ratio),
                 format_rate(point.bytes_per_s),
@@ -121,7 +130,7 @@ impl Outcome {
                 format_micros(point.longest_freeze_us),
                 format_micros(point.longest_pause_us),
                 format_micros(point.slowest_produce_us),
-                on_link.map_or_else(String::new, |time| format!("throttled; on a link {time}")),
+                remarks.join("; "),
             ]);
         }
 

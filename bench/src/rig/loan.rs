@@ -7,22 +7,21 @@
 //!
 //! Invariants: rebalancing is paused for as long as a benchmark's partitions upset the counts, so
 //! none of the user's moves. Only topics with [`SUFFIX`] are deleted. A throttle that an operator
-//! has set in the meantime stays.
+//! has set in the meantime stays, and ends the run, as every other change of the cluster does.
 
 use super::moves::Mover;
 use super::stock::all_stored;
 use crate::error::{RigError, call};
-use futures::future::{Either, select};
+use futures::FutureExt;
 use glommio::timer::sleep;
 use narad_cli::stderr_line;
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
 use narad_wire::client::calls::ReplayRequest;
-use narad_wire::client::{Client, Record, Settings, TopicView};
+use narad_wire::client::{Client, MemberView, Record, Settings, TopicView};
 use narad_wire::error::{ErrorCode, WireError};
 use serde::{Deserialize, Serialize};
 use std::cell::RefCell;
 use std::convert::Infallible;
-use std::pin::pin;
 use std::time::{Duration, Instant};
 
 /// How the name of every topic ends that a benchmark makes in a user's cluster.
@@ -37,6 +36,7 @@ const ENTRIES_READ: u32 = 16;
 /// How long the undoing is repeated: enough for an election, or the restart of a node.
 const UNDONE_WITHIN: Duration = Duration::from_secs(60);
 const LOOK_EVERY: Duration = Duration::from_millis(200);
+const THROTTLE_SET: &str = "someone has set the throttle";
 
 /// One record of the journal.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -50,6 +50,12 @@ struct Entry {
     /// change outlasts the wait of the next run.
     #[serde(skip)]
     is_change_in_doubt: bool,
+}
+
+impl Entry {
+    fn has_set(&self, (bytes_per_s, is_adaptive): (u64, bool)) -> bool {
+        !is_adaptive && self.sets_throttles.contains(&bytes_per_s)
+    }
 }
 
 /// A cluster that a run has borrowed.
@@ -71,8 +77,16 @@ pub(crate) async fn borrow<T>(
     let changing = async {
         loan.write_entry().await?;
         loan.take_over().await?;
-        match select(pin!(work(&loan)), pin!(loan.beat())).await {
-            Either::Left((result, _)) => result,
+        let result = futures::select_biased! {
+            change = loan.until_disturbed(&mover.nodes).fuse() => return Err(change),
+            result = work(&loan).fuse() => result,
+            never = loan.beat().fuse() => match never {},
+        };
+
+        // A change can end the work before the next look.
+        match loan.find_change(&mover.nodes).await {
+            Ok(Some(change)) => Err(disturbed(&change)),
+            Ok(None) | Err(_) => result,
         }
     };
     let result = mover.stop.abandon_when_wanted(Box::pin(changing)).await;
@@ -114,11 +128,19 @@ impl Loan {
     async fn take_over(&self) -> Result<(), RigError> {
         let pausing = self.client.pause_rebalance(Some(true));
         self.change("pausing rebalancing", pausing).await?;
-        self.throttle(0).await
+        self.set_throttle(0).await
     }
 
     /// Sets the throttle, in bytes/s; 0 lifts it.
     pub(crate) async fn throttle(&self, bytes_per_s: u64) -> Result<(), RigError> {
+        let throttle = call("reading the throttle", self.client.copy_limit(None).await)?;
+        if !self.entry.borrow().has_set(throttle) {
+            return Err(disturbed(THROTTLE_SET));
+        }
+        self.set_throttle(bytes_per_s).await
+    }
+
+    async fn set_throttle(&self, bytes_per_s: u64) -> Result<(), RigError> {
         let is_announced = self.entry.borrow().sets_throttles.contains(&bytes_per_s);
         if !is_announced {
             self.entry.borrow_mut().sets_throttles.push(bytes_per_s);
@@ -157,10 +179,54 @@ impl Loan {
         }
     }
 
+    /// After a change by others, the figures would be false, or the run would be in their way.
+    async fn until_disturbed(&self, nodes: &[MemberView]) -> RigError {
+        loop {
+            sleep(LOOK_EVERY).await;
+            // The run's own calls report a cluster that does not answer.
+            if let Ok(Some(change)) = self.find_change(nodes).await {
+                return disturbed(&change);
+            }
+        }
+    }
+
+    async fn find_change(&self, nodes: &[MemberView]) -> Result<Option<String>, WireError> {
+        let throttle = self.client.copy_limit(None).await?;
+        if !self.entry.borrow().has_set(throttle) {
+            return Ok(Some(THROTTLE_SET.into()));
+        }
+        if !self.client.pause_rebalance(None).await? {
+            return Ok(Some("someone has resumed rebalancing".into()));
+        }
+
+        let members = self.client.members().await?.members;
+        Ok(members.iter().find_map(|now| member_change(nodes, now)))
+    }
+
     async fn end(self) -> Result<(), RigError> {
         let entry = self.entry.into_inner();
         undo(&self.client, self.journal_id, Some(&entry)).await
     }
+}
+
+/// How a member differs from the nodes that were alive when the run began.
+fn member_change(nodes: &[MemberView], now: &MemberView) -> Option<String> {
+    let before = nodes.iter().find(|node| node.id == now.id);
+    let is_alive = now.status == "alive";
+    let change = match before {
+        _ if now.draining => "is draining",
+        None if is_alive => "has joined",
+        Some(_) if !is_alive => "is dead",
+        Some(before) if before.incarnation != now.incarnation => "has restarted",
+        None | Some(_) => return None,
+    };
+    Some(format!("{} {change}", now.id))
+}
+
+fn disturbed(change: &str) -> RigError {
+    RigError::Failed(format!(
+        "the run has ended, because {change}; run it again when the cluster is left alone"
+    ))
 }
 
 fn another_run() -> RigError {
@@ -297,9 +363,8 @@ async fn try_undo(
     }
 
     if let Some(entry) = entry {
-        let (bytes_per_s, is_adaptive) = client.copy_limit(None).await?;
-        let is_ours = !is_adaptive && entry.sets_throttles.contains(&bytes_per_s);
-        if is_ours || entry.is_change_in_doubt {
+        let throttle = client.copy_limit(None).await?;
+        if entry.has_set(throttle) || entry.is_change_in_doubt {
             client.copy_limit(Some(entry.was_throttle)).await?;
         }
     }

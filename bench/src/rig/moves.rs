@@ -227,8 +227,12 @@ impl Mover {
                     .moves
                     .into_iter()
                     .find(|running| running.move_id == *id);
-                let running = running.unwrap_or_default();
                 let after_s = within.as_secs();
+                let Some(running) = running else {
+                    return Err(RigError::Failed(format!(
+                        "no node has told of move {id} for {after_s} s; see narad cluster members"
+                    )));
+                };
                 return Err(RigError::Failed(format!(
                     "move {id} from {} to {} is still in phase '{}' after {after_s} s ({}); see the target's log",
                     running.source, running.target, running.phase, running.last_error

@@ -75,6 +75,13 @@ impl Running {
         running
     }
 
+    /// What it says when it fails by itself.
+    fn failure(mut self) -> String {
+        let errors = std::io::read_to_string(self.0.stderr.take().unwrap()).unwrap();
+        assert_eq!(self.0.wait().unwrap().code(), Some(1), "{errors}");
+        errors
+    }
+
     /// Nothing reads its errors any more, as when its terminal is gone.
     fn end_with(mut self, signal: Signal) {
         drop(self.0.stderr.take());
@@ -166,11 +173,27 @@ fn what_an_operator_has_set_stays() {
     let running = Running::start(&server);
 
     run(&server, "cluster throttle 2KiB/s");
-    running.end_with(Signal::SIGTERM);
 
+    says(&running.failure(), &["someone has set the throttle"]);
     let after = state(&server);
     assert_eq!(after["throttle"]["bytes_per_s"], 2_048);
     assert_eq!(after["is_paused"], true);
+}
+
+#[test]
+fn an_operator_who_needs_the_cluster_ends_the_run() {
+    for (line, why) in [
+        ("cluster resume", "someone has resumed rebalancing"),
+        ("cluster drain n3 --yes", "n3 is draining"),
+    ] {
+        let (_cluster, server) = users_cluster("bench-disturbed");
+        let running = Running::start(&server);
+
+        run(&server, line);
+
+        says(&running.failure(), &[why]);
+        assert_eq!(state(&server)["is_paused"], false);
+    }
 }
 
 #[test]
