@@ -253,10 +253,10 @@ impl WireError {
 
     /// Whether a replay has met records that it cannot have. It can go on after them.
     pub fn is_replay_gap(&self) -> bool {
-        use Subcode::{BeyondEnd, RecordsDamaged, RecordsDeleted};
+        use Subcode::{BeyondEnd, RecordsDamaged, RecordsDeleted, TopicReplaced};
         matches!(
             self.subcode(),
-            Some(RecordsDeleted | RecordsDamaged | BeyondEnd)
+            Some(RecordsDeleted | RecordsDamaged | BeyondEnd | TopicReplaced)
         )
     }
 

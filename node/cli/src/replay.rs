@@ -3,6 +3,8 @@
 //! Invariants: offsets are printed as they are in the log; no gap is silent; a replay without
 //! `--follow` ends where the logs ended when it began, and is a failure if it ends earlier.
 
+mod arrivals;
+mod bookmark;
 mod follow;
 mod offsets;
 mod printer;
@@ -10,9 +12,10 @@ mod printer;
 use crate::connect::CliSession;
 use crate::error::{CliError, CliResult};
 use crate::number::whole;
-use crate::terminal::interrupt::Interrupt;
+use crate::terminal::interrupt::{self, Interrupt};
 use crate::terminal::output::bytes_as_text_or_hex;
 use crate::topic::check_partition_exists;
+use bookmark::Bookmark;
 use clap::Args;
 use futures::stream::{self, StreamExt};
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
@@ -21,7 +24,7 @@ use narad_core::record::Record;
 use narad_text::time_parsing::parse_timestamp_or_age;
 use narad_text::units;
 use narad_wire::client::Replay;
-use narad_wire::error::{Subcode, WireError};
+use narad_wire::error::{ErrorCode, Subcode, WireError, WireFault};
 use narad_wire::runtime::Tokio;
 use offsets::FirstOffsets;
 use printer::Printer;
@@ -64,11 +67,11 @@ pub(crate) fn validate_range_args(args: &ReplayArgs) -> CliResult {
             "an offset in --from needs its partition",
             "add --partition P, or write --from PARTITION:OFFSET",
         ),
-        (Some(FirstOffsets::Each(_)), Some(_)) => (
-            "--from names partitions, and so does --partition",
+        (Some(FirstOffsets::Each(offsets)), Some(only)) if offsets.keys().ne([&only]) => (
+            "--from names other partitions than --partition",
             "give --from only the offset, or leave --partition out",
         ),
-        (Some(FirstOffsets::One(from)), _) if args.to.is_some_and(|to| to < *from) => {
+        (_, Some(only)) if args.to.is_some() && args.to < args.named_offset(only) => {
             ("--to is before --from", "offsets count upwards")
         }
         _ => return Ok(()),
@@ -110,7 +113,7 @@ impl<'a> ReplayedTopic<'a> {
     }
 
     fn replay(&self, args: &ReplayArgs, partition: u32) -> Replay<Tokio> {
-        let from = Offset(args.first_offset(partition));
+        let from = Offset(args.named_offset(partition).unwrap_or(0));
         let to = args.to.map(Offset);
         let replay = self.first.sibling(PartitionIndex(partition), from, to);
         replay.from_time(WallMs(args.from_time.unwrap_or(0)))
@@ -146,11 +149,12 @@ pub(crate) async fn run_replay_command(
     let locating = ReplayedTopic::locate(session, &args);
     let topic = interrupt.run_abortable_query(locating).await?;
 
-    let mut printer = Printer::new(session.json, args.partition);
-    let first_offsets = topic
-        .partitions(&args)
-        .map(|at| (at, args.first_offset(at)));
-    printer.next_offsets.extend(first_offsets);
+    let bookmark = Bookmark::new(&args, topic.partitions(&args));
+    let mut printer = Printer::new(session.json, bookmark.clone());
+    interrupt::explain_hang(move || {
+        let so_far = "nobody reads the output, whose last records will be printed again";
+        CliError::interrupted(so_far, bookmark.resume_hint())
+    });
 
     let printing = async {
         match args.follow {
@@ -161,7 +165,7 @@ pub(crate) async fn run_replay_command(
     let result = interrupt.unless_interrupted(printing).await;
     printer.report();
 
-    let resume_hint = args.resume_hint(&printer.next_offsets);
+    let resume_hint = printer.bookmark.resume_hint();
     match result {
         None if args.follow => {
             printer.progress.print_notice(&resume_hint);
@@ -220,6 +224,7 @@ async fn print_stored(
     args: &ReplayArgs,
     printer: &mut Printer,
 ) -> Result<(), Stop> {
+    arrivals::wait(topic.session, topic.name, printer).await;
     for (partition, replay) in begin_all(topic, args, printer).await? {
         print_partition(args, partition, replay, printer).await?;
     }
@@ -233,33 +238,55 @@ async fn begin_all(
     args: &ReplayArgs,
     printer: &mut Printer,
 ) -> Result<Vec<(u32, Replay<Tokio>)>, Stop> {
-    let begin = async |partition| {
+    let begin_one = async |partition| {
         let mut replay = topic.replay(args, partition);
-        let oldest = replay.begin().await;
+        let oldest = begin(&mut replay, partition, args.named_offset(partition)).await;
         (partition, replay, oldest)
     };
-    let beginnings = stream::iter(topic.partitions(args)).map(begin);
+    let beginnings = stream::iter(topic.partitions(args)).map(begin_one);
     let mut beginnings = beginnings.buffered(BEGUN_AT_ONCE);
 
     let mut replays = Vec::new();
     let mut gap = None;
     while let Some((partition, replay, oldest)) = beginnings.next().await {
-        printer.next_offsets.insert(partition, replay.position().0);
         match oldest {
-            Ok(Offset(oldest)) if args.first_offset(partition) < oldest => {
-                let last = oldest - 1;
-                printer.progress.print_notice(&format!(
-                    "partition {partition}: offsets 0 to {last} are no longer kept (retention, trim or --delete-acked)"
-                ));
-            }
-            Ok(_) => {}
+            Ok(oldest) => note_deleted(args, partition, oldest, printer),
             Err(error) if !error.is_replay_gap() => return Err(error.into()),
             Err(error) if gap.is_some() => printer.progress.print_notice(&error.to_string()),
             Err(error) => gap = Some(error),
         }
+        printer.bookmark.set(partition, replay.position().0);
         replays.push((partition, replay));
     }
     gap.map_or(Ok(replays), |error| Err(error.into()))
+}
+
+/// As [`Replay::begin`], but an offset of 0 that is `named` must be kept, like any other.
+async fn begin(
+    replay: &mut Replay<Tokio>,
+    partition: u32,
+    named: Option<u64>,
+) -> Result<Offset, WireError> {
+    let oldest = replay.begin().await?;
+    if named == Some(0) && oldest > Offset(0) {
+        let fault = WireFault::new(ErrorCode::Refused, deleted_before(partition, oldest));
+        return Err(fault.detail(Subcode::RecordsDeleted).into());
+    }
+    Ok(oldest)
+}
+
+fn deleted_before(partition: u32, oldest: Offset) -> String {
+    let last = oldest.0 - 1;
+    format!("partition {partition}: offsets 0 to {last} are no longer kept")
+}
+
+/// Tells a user who has named no offset that the log does not begin at 0.
+fn note_deleted(args: &ReplayArgs, partition: u32, oldest: Offset, printer: &Printer) {
+    if args.named_offset(partition).is_none() && oldest > Offset(0) {
+        let deleted = deleted_before(partition, oldest);
+        let notice = format!("{deleted} (retention, trim or --delete-acked)");
+        printer.progress.print_notice(&notice);
+    }
 }
 
 async fn print_partition(
@@ -274,7 +301,7 @@ async fn print_partition(
         if let Ok(Some(batch)) = &result {
             printer.print(partition, batch)?;
         }
-        printer.next_offsets.insert(partition, replay.position().0);
+        printer.bookmark.set(partition, replay.position().0);
         printer.skipped = earlier_skipped + replay.skipped();
 
         let error = match result {
@@ -287,7 +314,7 @@ async fn print_partition(
         // offset wants whatever is kept.
         let may_go_on = match error.subcode() {
             Some(Subcode::RecordsDamaged) => true,
-            Some(Subcode::RecordsDeleted) => args.first_offset(partition) == 0,
+            Some(Subcode::RecordsDeleted) => args.named_offset(partition).is_none(),
             _ => false,
         };
         match error.fault() {

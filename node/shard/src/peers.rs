@@ -556,6 +556,7 @@ pub(crate) async fn forward_replay(
             start: Offset(answer.get_start()),
             hwm: Offset(answer.get_hwm()),
             skipped: answer.get_skipped(),
+            topic_id: answer.get_topic_id(),
         })
     })
 }

@@ -15,7 +15,10 @@ const WAIT_MS = 20_000;
 interface Page {
   messages: Message[];
   nextOffset: number;
+  logStart: number;
   logEnd: number;
+  /** An owner of 0.21.0 does not name it. */
+  topicId: string | undefined;
 }
 
 /** Where the pages come from. */
@@ -57,7 +60,9 @@ async function readPage(
   return {
     messages: lines as Message[],
     nextOffset: Number(headers["narad-next-offset"]),
+    logStart: Number(headers["narad-start-offset"]),
     logEnd: Number(headers["narad-end-offset"]),
+    topicId: headers["narad-topic-id"]?.toString(),
   };
 }
 
@@ -73,6 +78,7 @@ export async function* replay<Data>(
   const fromTimeMs = checkFromTime(options.fromTime);
   let position = checkOffset("from", options.from ?? 0);
   let end = checkOffset("to", options.to ?? Number.MAX_SAFE_INTEGER);
+  let topicId: string | undefined;
 
   for (let isFirst = true; position < end; isFirst = false) {
     signal?.throwIfAborted();
@@ -81,6 +87,16 @@ export async function* replay<Data>(
     const time = isFirst && fromTimeMs > 0 ? new Date(fromTimeMs).toISOString() : undefined;
     const query = `partition=${partition}&offset=${position}${time ? `&from_time=${time}` : ""}`;
     const page = await readPage(source, query, follow && !isFirst ? WAIT_MS : 0, signal);
+
+    topicId ??= page.topicId;
+    if ((page.topicId ?? topicId) !== topicId) {
+      throw new GapError("the topic was deleted and created again", page.logStart);
+    }
+
+    // The node reports every other deleted offset, but takes 0 for the oldest record.
+    if (!isFirst && position === 0 && page.logStart > 0) {
+      throw new GapError(`offsets 0 to ${page.logStart - 1} are deleted`, page.logStart);
+    }
 
     // A follower would miss the records that fill the log up to its position. Another replay must
     // find the log as long as it was.

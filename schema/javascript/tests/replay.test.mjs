@@ -48,13 +48,17 @@ test("replay", async (t) => {
     assert.deepEqual(await from(first.timestampMs + 3_600_000), []);
   });
 
+  async function deleteJobs(name, count) {
+    await nodes.narad(`narad consume ${name} --count ${count}`);
+    await until(async () => {
+      await nodes.narad(`narad topic trim ${name}`);
+      return (await nodes.sum(name, "start")) === count;
+    });
+  }
+
   await t.test("a deleted offset says where to go on", async () => {
     const queue = await filled("deleted", 20);
-    await nodes.narad("narad consume deleted --count 20");
-    await until(async () => {
-      await nodes.narad("narad topic trim deleted");
-      return (await nodes.sum("deleted", "start")) === 20;
-    });
+    await deleteJobs("deleted", 20);
 
     const isGap = (error) => error instanceof GapError && error.nextOffset === 20;
     await assert.rejects(all(queue.replay(0, { from: 10 })), isGap);
@@ -83,6 +87,32 @@ test("replay", async (t) => {
 
     const isGap = (error) => error instanceof GapError && error.nextOffset === 2;
     await assert.rejects(all(queue.replay(0, { from: 5, follow: true })), isGap);
+  });
+
+  await t.test("a follower of a topic that was created again is told", async () => {
+    const following = (await filled("replaced", 1)).replay(0, { follow: true });
+    await following.next();
+
+    await nodes.narad("narad topic delete replaced --yes");
+    await filled("replaced", 3);
+
+    const isGap = (error) => error instanceof GapError && error.nextOffset === 0;
+    await assert.rejects(following.next(), isGap);
+  });
+
+  await t.test("a follower that began at an empty log is told of deleted jobs", async () => {
+    const queue = await filled("emptied", 3);
+    await deleteJobs("emptied", 3);
+    await queue.add("kept");
+
+    // The first answer is the one that the node would have given before the jobs came.
+    const offsets = { "narad-next-offset": 0, "narad-start-offset": 0, "narad-end-offset": 0 };
+    const headers = { "content-type": "application/x-ndjson", ...offsets };
+    balancer.intercept = (path, outgoing) =>
+      path.includes("/records?") && !path.includes("wait=") && outgoing.writeHead(200, headers).end();
+
+    const isGap = (error) => error instanceof GapError && error.nextOffset === 3;
+    await assert.rejects(queue.replay(0, { follow: true }).next(), isGap);
   });
 
   await t.test("a node that would hide gaps is too old", async () => {

@@ -79,6 +79,19 @@ class Replay(Case):
             await self.client.produce(self.topic, numbered(1))
         self.assertEqual(await following, [0, 1])
 
+    async def test_a_follower_of_a_topic_that_was_created_again_is_told(self):
+        await self.client.produce(self.topic, numbered(1))
+        following = self.client.replay(self.topic, 0, follow=True)
+        await following.__anext__()
+
+        await self.client.delete_topic(self.topic)
+        await self.client.create_topic(self.topic, partitions=1)
+        await self.client.produce(self.topic, numbered(3))
+
+        with self.assertRaises(narad.GapError) as caught:
+            await following.__anext__()
+        self.assertEqual((caught.exception.detail, caught.exception.next_offset), ("topic_replaced", 0))
+
     async def test_a_follower_beyond_the_end_is_told(self):
         with self.assertRaises(narad.GapError) as caught:
             await self.client.replay(self.topic, 0, 5, follow=True).__anext__()

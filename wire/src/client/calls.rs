@@ -503,6 +503,7 @@ pub(super) async fn replay_by<R: Runtime>(
             start: Offset(response.get_start()),
             hwm: Offset(response.get_hwm()),
             skipped: response.get_skipped(),
+            topic_id: response.get_topic_id(),
         })
     })
     .await

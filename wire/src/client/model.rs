@@ -80,6 +80,8 @@ pub struct ReplayBatch {
     pub hwm: Offset,
     /// Records that could not be read and were passed over.
     pub skipped: u64,
+    /// Changes when the topic is deleted and created again; 0 from a node of 0.21.0.
+    pub topic_id: u64,
 }
 
 impl ReplayBatch {

@@ -81,6 +81,8 @@ subcodes! {
     RecordsDamaged = "records_damaged",
     /// A log ends before an offset that a replay has named or seen.
     BeyondEnd = "beyond_end",
+    /// A topic was deleted and created again during a replay.
+    TopicReplaced = "topic_replaced",
 
     /// The call needs a topic with `dedup_until_done`.
     NotUntilDone = "not_until_done",

@@ -23,8 +23,9 @@ use std::time::{Duration, Instant};
 pub(super) struct ReplayQuery {
     partition: u32,
     /// The first offset; 0 is the oldest record that is kept. The response is empty only at the end
-    /// of the partition. Its header `Narad-Next-Offset` has the offset for the next request, and
-    /// `Narad-End-Offset` that of the next record to be stored.
+    /// of the partition. Its header `Narad-Next-Offset` has the offset for the next request.
+    /// `Narad-Start-Offset` has that of the oldest record, and `Narad-End-Offset` that of the next
+    /// to be stored. `Narad-Topic-Id` changes when the topic is deleted and created again.
     #[serde(default)]
     offset: u64,
     /// Most records to read; capped at 10,000.
@@ -41,7 +42,9 @@ pub(super) struct ReplayQuery {
 pub(super) struct ReplayResponse {
     records: JsonLinesResponse<Message>,
     next: Offset,
+    start: Offset,
     end: Offset,
+    topic_id: u64,
 }
 
 impl ResponseBody for ReplayResponse {
@@ -49,7 +52,11 @@ impl ResponseBody for ReplayResponse {
         let mut reply = self.records.into_reply();
         let headers = reply.headers_mut();
         headers.insert("narad-next-offset", self.next.0.into());
+        headers.insert("narad-start-offset", self.start.0.into());
         headers.insert("narad-end-offset", self.end.0.into());
+        if self.topic_id != 0 {
+            headers.insert("narad-topic-id", self.topic_id.into());
+        }
         reply
     }
 
@@ -95,7 +102,9 @@ pub(super) async fn replay(
         return Ok(ReplayResponse {
             records: JsonLinesResponse::serialize_items(messages),
             next: batch.next.max(range.from),
+            start: batch.start,
             end: batch.hwm,
+            topic_id: batch.topic_id,
         });
     }
 }

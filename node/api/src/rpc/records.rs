@@ -384,6 +384,7 @@ fn fill_replay(
     builder.set_start(batch.start.0);
     builder.set_hwm(batch.hwm.0);
     builder.set_skipped(batch.skipped);
+    builder.set_topic_id(batch.topic_id);
     let mut list = builder.init_records(list_len(batch.records.len()));
     for (index, (offset, record)) in (0u32..).zip(&batch.records) {
         let mut entry = list.reborrow().get(index);

@@ -209,6 +209,8 @@ pub struct ReplayBatch {
     pub hwm: Offset,
     /// The number of unreadable records that were skipped.
     pub skipped: u64,
+    /// The id of the topic that the owner has read; 0 if an owner of 0.21.0 has.
+    pub topic_id: u64,
 }
 
 impl ReplayBatch {

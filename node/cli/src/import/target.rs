@@ -210,7 +210,7 @@ impl ImportPartitionWriter<'_> {
                 Ok(None) => break,
                 // A record that can no longer be found is sent again.
                 Err(error) if error.is_replay_gap() => continue,
-                Err(error) => return Err(error.into()),
+                Err(error) => return Err(error),
             };
             for replayed in batch.records {
                 let digest = digest(&replayed.record);

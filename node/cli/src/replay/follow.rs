@@ -4,15 +4,15 @@
 //! command, since a follower's notices may go unread for weeks.
 
 use super::printer::Printer;
-use super::{ReplayArgs, ReplayedTopic, Stop};
+use super::{ReplayArgs, ReplayedTopic, Stop, begin, note_deleted};
 use crate::error::{CliError, CliResult};
 use crate::terminal::pipe::reader_is_gone;
 use futures::future::{Either, select};
 use futures::stream::{FuturesUnordered, StreamExt};
+use narad_core::ids::Offset;
 use narad_wire::client::{Replay, ReplayBatch};
 use narad_wire::error::{ErrorCode, WireError};
 use narad_wire::runtime::Tokio;
-use std::collections::BTreeSet;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -21,22 +21,71 @@ const LOOK_EVERY: Duration = Duration::from_secs(2);
 /// After a failed call, which the client has repeated for its whole timeout or not at all.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-/// A partition's replay, with the result of its latest read.
-struct Read {
+/// The replay of one partition.
+struct Follower {
     partition: u32,
     replay: Replay<Tokio>,
-    result: Result<Option<ReplayBatch>, WireError>,
+    named_offset: Option<u64>,
+    has_begun: bool,
+    /// Its latest call has failed, and the user was told.
+    is_failing: bool,
 }
 
-async fn read(partition: u32, mut replay: Replay<Tokio>, pause: Duration) -> Read {
-    if !pause.is_zero() {
-        tokio::time::sleep(pause).await;
+/// What a follower's call has brought.
+enum Step {
+    Begun { oldest: Offset },
+    Records(ReplayBatch),
+    End,
+}
+
+impl Follower {
+    async fn step(mut self) -> (Self, Result<Step, WireError>) {
+        if self.is_failing {
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+
+        let result = if self.has_begun {
+            let batch = self.replay.next().await;
+            batch.map(|batch| batch.map_or(Step::End, Step::Records))
+        } else {
+            let oldest = begin(&mut self.replay, self.partition, self.named_offset).await;
+            oldest.map(|oldest| Step::Begun { oldest })
+        };
+        (self, result)
     }
-    let result = replay.next().await;
-    Read {
-        partition,
-        replay,
-        result,
+
+    /// Prints what a step has brought. Returns whether another is due.
+    fn take(
+        &mut self,
+        result: Result<Step, WireError>,
+        args: &ReplayArgs,
+        printer: &mut Printer,
+    ) -> Result<bool, Stop> {
+        let partition = self.partition;
+        let position = self.replay.position().0;
+        let was_failing = std::mem::replace(&mut self.is_failing, result.is_err());
+
+        match result {
+            Ok(Step::End) => return Ok(false),
+            Ok(Step::Begun { oldest }) => {
+                self.has_begun = true;
+                printer.bookmark.set(partition, position);
+                note_deleted(args, partition, oldest, printer);
+            }
+            Ok(Step::Records(batch)) => printer.print(partition, &batch)?,
+            Err(error) if error.is_transient() || error.code() == Some(ErrorCode::Dead) => {
+                if !was_failing {
+                    let notice = format!("waiting for partition {partition}: {error}");
+                    printer.progress.print_notice(&notice);
+                }
+            }
+            Err(error) => {
+                printer.bookmark.set(partition, position);
+                printer.skipped += self.replay.skipped();
+                return Err(error.into());
+            }
+        }
+        Ok(true)
     }
 }
 
@@ -46,20 +95,23 @@ pub(super) async fn follow(
     args: &ReplayArgs,
     printer: &mut Printer,
 ) -> Result<(), Stop> {
-    let begin = |partition| {
-        read(
+    let start = |partition, named_offset| {
+        Follower::step(Follower {
             partition,
-            topic.replay(args, partition).follow(),
-            Duration::ZERO,
-        )
+            replay: topic.replay(args, partition).follow(),
+            named_offset,
+            has_begun: false,
+            is_failing: false,
+        })
     };
+    let partitions = topic.partitions(args);
+    let mut steps =
+        FuturesUnordered::from_iter(partitions.map(|at| start(at, args.named_offset(at))));
     let mut known_count = topic.partition_count;
-    let mut reads = FuturesUnordered::from_iter(topic.partitions(args).map(begin));
     let mut growth = Box::pin(until_grown(topic, known_count));
-    let mut failing = BTreeSet::new();
 
     loop {
-        let event = match select(growth.as_mut(), pin!(reads.next())).await {
+        let event = match select(growth.as_mut(), pin!(steps.next())).await {
             Either::Left((count, _)) => Either::Left(count?),
             Either::Right((Some(done), _)) => Either::Right(done),
             Either::Right((None, _)) => return Ok(()),
@@ -68,47 +120,16 @@ pub(super) async fn follow(
         match event {
             Either::Left(count) => {
                 if args.partition.is_none() {
-                    reads.extend((known_count..count).map(begin));
+                    steps.extend((known_count..count).map(|added| start(added, Some(0))));
                 }
                 known_count = count;
                 growth = Box::pin(until_grown(topic, known_count));
             }
-            Either::Right(done) => {
-                if let Some(pause) = take(&done, printer, &mut failing)? {
-                    reads.push(read(done.partition, done.replay, pause));
+            Either::Right((mut follower, result)) => {
+                if follower.take(result, args, printer)? {
+                    steps.push(follower.step());
                 }
             }
-        }
-    }
-}
-
-/// Prints what was read. Returns the pause before the partition's next read, if it has one.
-fn take(
-    done: &Read,
-    printer: &mut Printer,
-    failing: &mut BTreeSet<u32>,
-) -> Result<Option<Duration>, Stop> {
-    let partition = done.partition;
-    let position = done.replay.position().0;
-
-    match &done.result {
-        Ok(None) => Ok(None),
-        Ok(Some(batch)) => {
-            failing.remove(&partition);
-            printer.print(partition, batch)?;
-            Ok(Some(Duration::ZERO))
-        }
-        Err(error) if error.is_transient() || error.code() == Some(ErrorCode::Dead) => {
-            if failing.insert(partition) {
-                let notice = format!("waiting for partition {partition}: {error}");
-                printer.progress.print_notice(&notice);
-            }
-            Ok(Some(RETRY_PAUSE))
-        }
-        Err(error) => {
-            printer.next_offsets.insert(partition, position);
-            printer.skipped += done.replay.skipped();
-            Err(error.clone().into())
         }
     }
 }

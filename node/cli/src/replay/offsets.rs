@@ -1,4 +1,4 @@
-//! The offsets of `--from`, and the options with which a replay goes on where it has stopped.
+//! The offsets of `--from`.
 
 use super::ReplayArgs;
 use narad_text::user_input::number::parse_integer;
@@ -34,31 +34,15 @@ impl FirstOffsets {
 }
 
 impl ReplayArgs {
-    /// The offset that the user has named for this partition, or else 0.
-    pub(super) fn first_offset(&self, partition: u32) -> u64 {
-        match &self.from {
-            None => 0,
-            Some(FirstOffsets::One(offset)) => *offset,
-            Some(FirstOffsets::Each(offsets)) => offsets.get(&partition).copied().unwrap_or(0),
+    /// The offset at which this partition must begin. `None` stands for the oldest record that is
+    /// kept, as a bare 0 does. A 0 in a list is meant exactly, since a hint has it for a partition
+    /// that was empty.
+    pub(super) fn named_offset(&self, partition: u32) -> Option<u64> {
+        match self.from.as_ref()? {
+            FirstOffsets::One(0) => None,
+            FirstOffsets::One(offset) => Some(*offset),
+            FirstOffsets::Each(offsets) => offsets.get(&partition).copied(),
         }
-    }
-
-    /// How to go on at these offsets. An age would have moved on, so the time is given in ms.
-    pub(super) fn resume_hint(&self, offsets: &BTreeMap<u32, u64>) -> String {
-        let mut hint = match self.partition {
-            Some(partition) => {
-                let offset = offsets.get(&partition).copied().unwrap_or(0);
-                format!("go on with --from {offset} --partition {partition}")
-            }
-            None => {
-                let pairs = offsets.iter().map(|(index, at)| format!("{index}:{at}"));
-                format!("go on with --from {}", Vec::from_iter(pairs).join(","))
-            }
-        };
-
-        hint.extend(self.to.map(|to| format!(" --to {to}")));
-        hint.extend(self.from_time.map(|ms| format!(" --from-time {ms}")));
-        hint
     }
 }
 

@@ -1,5 +1,6 @@
 //! Prints the records of a replay, and keeps count of how far it has come.
 
+use super::bookmark::Bookmark;
 use super::record_json;
 use crate::error::CliResult;
 use crate::terminal::output::{BufferedStdout, ProgressDisplay};
@@ -7,36 +8,31 @@ use crate::terminal::totals::ThroughputTotals;
 use narad_core::plural::count_with_noun;
 use narad_text::units;
 use narad_wire::client::ReplayBatch;
-use std::collections::BTreeMap;
 use std::time::Instant;
 
 pub(super) struct Printer {
     out: BufferedStdout,
     pub(super) progress: ProgressDisplay,
     as_json: bool,
-    /// The partition of `--partition`, which the lines then need not name.
-    only_partition: Option<u32>,
     began: Instant,
     records: u64,
     bytes: u64,
     /// Damaged records that were passed over.
     pub(super) skipped: u64,
-    /// For each partition, the offset before which everything is printed.
-    pub(super) next_offsets: BTreeMap<u32, u64>,
+    pub(super) bookmark: Bookmark,
 }
 
 impl Printer {
-    pub(super) fn new(as_json: bool, only_partition: Option<u32>) -> Self {
+    pub(super) fn new(as_json: bool, bookmark: Bookmark) -> Self {
         Self {
             out: BufferedStdout::new(),
             progress: ProgressDisplay::for_streaming_output(as_json),
             as_json,
-            only_partition,
             began: Instant::now(),
             records: 0,
             bytes: 0,
             skipped: 0,
-            next_offsets: BTreeMap::new(),
+            bookmark,
         }
     }
 
@@ -44,7 +40,7 @@ impl Printer {
         for replayed in &batch.records {
             if self.as_json {
                 let mut line = record_json(replayed.offset.0, &replayed.record);
-                if self.only_partition.is_none() {
+                if self.bookmark.only_partition.is_none() {
                     line["partition"] = partition.into();
                 }
                 self.out.write_json_line(&line)?;
@@ -56,7 +52,7 @@ impl Printer {
         self.out.flush()?;
 
         self.records += batch.records.len() as u64;
-        self.next_offsets.insert(partition, batch.next.0);
+        self.bookmark.set(partition, batch.next.0);
         let bytes_per_s = units::average_bytes_per_s(self.bytes, self.began.elapsed());
         let rate = units::format_rate(bytes_per_s);
         let message = format!("{} printed, {rate}", self.record_count());
@@ -79,15 +75,15 @@ impl Printer {
             bytes: self.bytes,
             took: self.began.elapsed(),
         };
-        let next_offset = self
-            .only_partition
-            .and_then(|only| self.next_offsets.get(&only));
+        let next_offsets = self.bookmark.next_offsets().clone();
+        let only_partition = self.bookmark.only_partition;
+        let next_offset = only_partition.and_then(|only| next_offsets.get(&only));
 
         if self.as_json {
             let mut json = totals.to_json(&[("skipped", self.skipped)]);
             match next_offset {
                 Some(offset) => json["next_offset"] = (*offset).into(),
-                None => json["next_offsets"] = serde_json::json!(self.next_offsets),
+                None => json["next_offsets"] = serde_json::json!(next_offsets),
             }
             return stderr_line!("{json}");
         }

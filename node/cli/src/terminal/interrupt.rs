@@ -11,6 +11,7 @@ use narad_text::user_input::SIGNAL_DEBOUNCE;
 use nix::sys::signal::{SigHandler, SigSet, Signal, signal};
 use std::future::poll_fn;
 use std::pin::pin;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::{Duration, Instant};
@@ -33,6 +34,14 @@ static HAS_RECORDS_TO_SAVE: AtomicBool = AtomicBool::new(false);
 /// Keeps signals from ending the process before the command has saved its records, and said where.
 pub(crate) fn allow_time_to_save() {
     HAS_RECORDS_TO_SAVE.store(true, Ordering::SeqCst);
+}
+
+/// Makes the error of a command that still hangs at [`LAST`].
+static HANG_ERROR: OnceLock<Box<dyn Fn() -> CliError + Send + Sync>> = OnceLock::new();
+
+/// Replaces the error of a command that hangs after a signal, which otherwise doubts a change.
+pub(crate) fn explain_hang(error: impl Fn() -> CliError + Send + Sync + 'static) {
+    HANG_ERROR.get_or_init(|| Box::new(error));
 }
 
 /// Tracks whether a signal has asked the command to stop.
@@ -189,8 +198,9 @@ fn end_at_last(as_json: bool) {
         std::thread::sleep(SAVING_MAX);
     }
 
+    let error = HANG_ERROR.get().map_or_else(unanswered, |make| make());
     // Writing to standard error could block too, if it shares the full pipe with standard output.
-    std::thread::spawn(move || unanswered().print_to_stderr(as_json));
+    std::thread::spawn(move || error.print_to_stderr(as_json));
     std::thread::sleep(Duration::from_millis(100));
     std::process::exit(EXIT_AT_ONCE);
 }

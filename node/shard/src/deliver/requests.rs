@@ -60,11 +60,13 @@ async fn replay(
     key: PartitionKey,
     range: ReplayRange,
 ) -> Result<ReplayBatch, WireFault> {
-    match shard.get_open_partition(key) {
-        Ok(partition) => partition.replay(range).await,
-        Err(_) if owns_without_log(shard, key) => Ok(ReplayBatch::default()),
-        Err(fault) => Err(fault),
-    }
+    let mut batch = match shard.get_open_partition(key) {
+        Ok(partition) => partition.replay(range).await?,
+        Err(_) if owns_without_log(shard, key) => ReplayBatch::default(),
+        Err(fault) => return Err(fault),
+    };
+    batch.topic_id = key.topic.0;
+    Ok(batch)
 }
 
 /// Such a partition was never appended to, so it is empty rather than failed.

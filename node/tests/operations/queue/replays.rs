@@ -47,8 +47,12 @@ impl Reader {
         (rest, self.errors(), self.child.wait().unwrap().success())
     }
 
-    fn interrupt(self) -> (Vec<String>, String, bool) {
+    fn signal(&self) {
         kill(Pid::from_raw(self.child.id().cast_signed()), Signal::SIGINT).unwrap();
+    }
+
+    fn interrupt(self) -> (Vec<String>, String, bool) {
+        self.signal();
         self.end()
     }
 }
@@ -122,6 +126,16 @@ fn a_deleted_offset_fails_the_command_whose_hint_leads_on() {
 
         let resumed = run(&server, &format!("replay t {}", resume_options(&errors)));
         assert_eq!(Vec::from_iter(resumed.lines()), numbered("new", 5));
+    }
+}
+
+#[test]
+fn the_hint_of_an_empty_partition_does_not_lead_past_deleted_records() {
+    let (_cluster, server) = trimmed("replay-deleted-zero");
+
+    for more in ["", " --partition 0", " --follow"] {
+        let errors = fails(&server, &words(&format!("replay t --from 0:0{more}")));
+        says(&errors, &["offsets 0 to 399 are no longer kept"]);
     }
 }
 
@@ -229,6 +243,36 @@ fn the_hint_after_ctrl_c_leads_to_the_rest_of_all_partitions() {
 }
 
 #[test]
+fn ctrl_c_gives_a_hint_although_nobody_reads_the_output() {
+    let (_cluster, server) = one_node("replay-stalled", 1);
+    produce_to(&server, 0, &numbered(&format!("{:.<1000}", "stored"), 500));
+    let mut reader = Reader::start(&server, "replay t");
+    reader.take(1);
+
+    reader.signal();
+
+    says(&reader.errors(), &["go on with --from 0:"]);
+}
+
+#[test]
+fn the_hint_of_a_follower_has_the_offset_at_which_its_time_has_begun() {
+    let (_cluster, server) = one_node("replay-hint-time", 1);
+    with_client(vec![server.clone()], async |client| {
+        let old = Record {
+            time: narad_core::ids::WallMs(1_700_000_000_000),
+            ..client::text("old")
+        };
+        client.produce_once("t", &[old], None).await.unwrap();
+    });
+
+    let line = "replay t --follow --from-time 1h --partition 0 --to 1";
+    let (lines, errors, _) = Reader::start(&server, line).end();
+
+    assert!(lines.is_empty());
+    says(&errors, &["the next offset is 1"]);
+}
+
+#[test]
 fn a_time_leaves_out_an_older_record_that_follows_a_newer_one() {
     let (cluster, server) = one_node("replay-times", 1);
     with_client(vec![server.clone()], async |client| {
@@ -286,6 +330,23 @@ fn a_follower_ends_when_its_topic_is_deleted() {
 }
 
 #[test]
+fn a_replay_says_how_many_confirmed_records_have_not_reached_their_partitions() {
+    let mut cluster = founders("replay-arrivals", 3, &[]);
+    let server = with_topic(&mut cluster);
+    move_to(&server, "n2");
+    cluster.node("n2").kill();
+    produce_to(&server, 0, &numbered("waiting", 3));
+
+    let mut reader = Reader::start(&server, "replay t");
+
+    let mut notices = BufReader::new(reader.child.stderr.take().unwrap()).lines();
+    says(
+        &notices.next().unwrap().unwrap(),
+        &["left out: 3 confirmed records"],
+    );
+}
+
+#[test]
 fn a_node_holds_a_replay_until_the_owner_has_a_record() {
     let mut cluster = founders("replay-waits", 2, &["--shards=2"]);
     let server = with_topic(&mut cluster);
@@ -329,7 +390,7 @@ fn a_batch_that_waits_for_the_owners_is_not_overtaken() {
 
 #[test]
 fn offsets_without_their_partitions_are_wrong_usage() {
-    for line in ["replay t --from 5", "replay t --from 0:5 --partition 0"] {
+    for line in ["replay t --from 5", "replay t --from 1:5 --partition 0"] {
         let output = narad("127.0.0.1:1", &words(line)).output().unwrap();
         assert_eq!(output.status.code(), Some(2), "{}", text(&output));
     }

@@ -78,7 +78,7 @@ interface Node {
              maxRecords :UInt32 = 1000, maxBytes :UInt32 = 1048576, localOnly :Bool = false,
              fromTimeMs :UInt64 = 0, waitingOnly :Bool = false, waitMs :UInt32 = 0)
       -> (records :List(Replayed), next :UInt64, start :UInt64, hwm :UInt64, skipped :UInt64,
-          error :Common.Error);
+          error :Common.Error, topicId :UInt64);
   # Reads without leases. `next` is where the next call goes on; done when next >= min(to, hwm).
   # fromTimeMs > 0: begins at the first record whose time is that or later, if that is behind `from`.
   # Later records can be older again.
@@ -86,6 +86,7 @@ interface Node {
   # waitMs: a read that begins at hwm waits so long for the log to grow, 60 s at most, even if `to` allows no record.
   # It is a long poll. A node of 0.21.0 answers at once, so pause after an empty answer that came early.
   # The caller has to look for gaps: the offsets below `start` are deleted, and `skipped` records were damaged.
+  # topicId changes when the topic is deleted and created again. It is 0 from a node of 0.21.0.
 
   createTopic @7 (name :Text, partitions :UInt32, parent :Text, settings :TopicSettings)
       -> (topic :Topic, error :Common.Error);

@@ -17,6 +17,8 @@ pub(super) struct Progress {
     to: Offset,
     /// Where the log ended at the latest answer; `None` before the first.
     log_end: Option<Offset>,
+    /// The topic whose log the position is in; 0 until an answer has named it.
+    topic_id: u64,
     skipped: u64,
     /// The damaged records of the latest batch. They are reported after its intact ones.
     unreported: u64,
@@ -31,6 +33,7 @@ impl Progress {
             position: from,
             to: to.unwrap_or(Offset(u64::MAX)),
             log_end: None,
+            topic_id: 0,
             skipped: 0,
             unreported: 0,
         }
@@ -70,6 +73,7 @@ impl Progress {
 
     /// Takes the answer to [`Self::request`], and returns what the reader gets of it.
     pub(super) fn accept(&mut self, mut batch: ReplayBatch) -> Result<ReplayBatch, WireError> {
+        self.check_topic(&batch)?;
         let asked = self.position;
         let is_first = self.log_end.is_none();
 
@@ -110,6 +114,22 @@ impl Progress {
             .records
             .retain(|stored| stored.record.time >= self.from_time);
         Ok(batch)
+    }
+
+    /// An offset of a deleted topic says nothing about a new one of the same name.
+    fn check_topic(&mut self, batch: &ReplayBatch) -> Result<(), WireError> {
+        if batch.topic_id == 0 {
+            return Ok(());
+        }
+        let earlier = std::mem::replace(&mut self.topic_id, batch.topic_id);
+        if earlier == 0 || earlier == batch.topic_id {
+            return Ok(());
+        }
+
+        self.position = batch.start;
+        self.log_end = None;
+        let what = "the topic was deleted and created again";
+        Err(self.gap(ErrorCode::Refused, Subcode::TopicReplaced, what))
     }
 
     pub(super) fn report_damage(&mut self) -> Result<(), WireError> {
@@ -160,7 +180,22 @@ mod tests {
             start: Offset(start),
             hwm: Offset(hwm),
             skipped: 0,
+            topic_id: 7,
         }
+    }
+
+    #[test]
+    fn a_topic_that_was_created_again_is_an_error_after_which_its_new_log_begins() {
+        let mut progress = from(0);
+        progress.follows = true;
+        progress.accept(batch(&[0, 1], 0, 2)).unwrap();
+        let replaced = ReplayBatch {
+            topic_id: 8,
+            ..batch(&[2, 3], 0, 4)
+        };
+        let error = progress.accept(replaced).unwrap_err();
+        assert_eq!(error.subcode(), Some(Subcode::TopicReplaced));
+        assert_eq!(progress.position(), Offset(0));
     }
 
     #[test]

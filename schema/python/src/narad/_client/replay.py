@@ -23,12 +23,14 @@ class Page(NamedTuple):
     log_end: int
     #: Damaged records that were passed over.
     skipped: int
+    #: 0 from a node of 0.21.0.
+    topic_id: int = 0
 
 
 def read_page(answer: Any) -> Page:
     """Converts a node's answer."""
     records = [Replayed(stored.offset, read_record(stored.record)) for stored in answer.records]
-    return Page(records, answer.next, answer.start, answer.hwm, answer.skipped)
+    return Page(records, answer.next, answer.start, answer.hwm, answer.skipped, answer.topicId)
 
 
 def _whole_ms(from_time_ms: float) -> int:
@@ -52,6 +54,7 @@ class ReplayCursor:
         self._follows = follow
         self._has_begun = False
         self._skipped = 0
+        self._topic_id = 0
 
     @property
     def wait_ms(self) -> int:
@@ -71,6 +74,10 @@ class ReplayCursor:
 
     def accept(self, page: Page) -> list[Replayed]:
         """Returns the records that the reader gets, or raises if the page does not continue the one before."""
+        self._topic_id = self._topic_id or page.topic_id
+        if page.topic_id not in (0, self._topic_id):
+            raise self._gap("refused", "topic_replaced", "the topic was deleted and created again", page.log_start)
+
         asked = self._position
         means_oldest = asked == 0 and not self._has_begun
         if asked < page.log_start and not means_oldest:
