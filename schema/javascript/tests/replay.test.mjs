@@ -109,7 +109,9 @@ test("replay", async (t) => {
     const offsets = { "narad-next-offset": 0, "narad-start-offset": 0, "narad-end-offset": 0 };
     const headers = { "content-type": "application/x-ndjson", ...offsets };
     balancer.intercept = (path, outgoing) =>
-      path.includes("/records?") && !path.includes("wait=") && outgoing.writeHead(200, headers).end();
+      path.includes("/records?") &&
+      !path.includes("wait=") &&
+      outgoing.writeHead(200, headers).end();
 
     const isGap = (error) => error instanceof GapError && error.nextOffset === 3;
     await assert.rejects(queue.replay(0, { follow: true }).next(), isGap);
