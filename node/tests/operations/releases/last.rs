@@ -7,7 +7,7 @@ use super::{
 use crate::moves::lending::move_large_partition;
 use crate::old_data::{jobs, keys_and_schedules, purged_key};
 use crate::support::wait_for;
-use narad_wire::limits::BULK_STREAM_POOL_BYTES;
+use narad_wire::limits::{BULK_STREAM_POOL_BYTES, REPLAY_EMPTY_INTERVAL_MS};
 
 #[test]
 #[ignore = "needs an earlier release: scripts/releases.sh runs it"]
@@ -126,7 +126,7 @@ fn a_follower_of_an_old_owner_gets_its_records_and_does_not_spin() {
     crate::run(&old.addr(), "cluster pause");
     crate::run(&old.addr(), "topic create t --partitions 1");
     crate::move_to(&old.addr(), "n1");
-    let replays = || old.metric("narad_calls_total{call=\"replay\"").unwrap_or(0);
+    let replays = || old.metric("narad_calls_total{call=\"Replay\"").unwrap_or(0);
 
     let began = std::time::Instant::now();
     let mut reader = crate::queue::replays::Reader::start(&old.addr(), "replay t --follow");
@@ -136,15 +136,14 @@ fn a_follower_of_an_old_owner_gets_its_records_and_does_not_spin() {
         Some((200, String::new()))
     );
     wait_for("the follower has asked again", || {
-        (replays() >= 25).then_some(())
+        (replays() >= 50).then_some(())
     });
 
-    // A slow machine only makes fewer calls.
-    assert!(
-        replays() <= 20 + 10 * began.elapsed().as_secs(),
-        "{}",
-        replays()
-    );
+    // The request makes fewer than 30 calls in its second, since its pauses double up to 200 ms.
+    // The follower begins with two calls. A slow machine only makes fewer.
+    let count = replays();
+    let follower_max = 2 + began.elapsed().as_millis() as u64 / REPLAY_EMPTY_INTERVAL_MS;
+    assert!(count <= 29 + follower_max, "{count}");
     let lines = crate::numbered("new", 3);
     crate::produce(&old.addr(), "t", &lines);
     assert_eq!(reader.take(3), lines);
