@@ -5,6 +5,9 @@
 //! that topic, as its *guest*. A busy shard sends guests back to the shards that accepted them, so
 //! that one owner is no ceiling.
 //!
+//! Connections between nodes never move. The thresholds of load are estimates, and were not
+//! measured with a core for each shard.
+//!
 //! Invariants: a connection moves at most once in `STAY_MS` or `STAY_CALLS` calls.
 
 use crate::ids::{MonoMs, ShardIndex, TopicId};

@@ -4,9 +4,10 @@
 //! The wall clock minus the time since boot is constant until somebody sets the clock. A change in
 //! that difference reveals a clock jump.
 //!
-//! Invariants: a clock that has jumped is trusted again only when it jumps back, most members'
-//! clocks agree with it, or the operator confirms it; retention by size takes an unfinished record
-//! only if newer ones fill the limit without it, wherever segments end.
+//! Invariants: a record's age counts from when its owner stored it; nothing expires by a clock that
+//! has jumped; such a clock is trusted again only when it jumps back, most members' clocks agree
+//! with it, or the operator confirms it; retention by size takes an unfinished record only if newer
+//! ones fill the limit without it, wherever segments end.
 
 use crate::defaults::APPEND_MIN_FREE_DISK_BYTES;
 pub use crate::defaults::CLOCK_JUMP_MS;

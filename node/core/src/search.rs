@@ -1,5 +1,8 @@
 //! Which jobs a searched text matches. The node's listing and the command line's redrive share
 //! this, so that a redrive moves what a search has shown.
+//!
+//! A record's text is compared as it is, and with JSON's escapes decoded. Unicode is not
+//! normalised, so a decomposed letter does not match its composed form.
 
 use crate::defaults::SEARCH_MAX_BYTES;
 use crate::record::{RecordRef, header};

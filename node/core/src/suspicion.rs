@@ -14,8 +14,8 @@
 //! It is avoided like a suspect's partitions, from its first refusal until a probe of it succeeds.
 //!
 //! Invariants: suspicion steers only work that was never sent, so a false alarm costs a detour; it
-//! is no input to leases, promotions, votes or deletions; time passes only by looks, so a node that
-//! was paused does not blame its peers.
+//! is no input to leases, promotions, votes, deletions or the feeding of children; time passes only
+//! by looks, so a node that was paused does not blame its peers.
 
 use crate::disk_hang::DISK_STALLED_AFTER_MS;
 use crate::ids::{CopyId, NodeId, PartitionIndex, PartitionKey};

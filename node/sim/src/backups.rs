@@ -4,6 +4,8 @@
 //! unless it was finished before the backup ended. The WAL and each log stand on a node of their
 //! own, so each takes each step at any time. A backup that fails is a dead end.
 //!
+//! Add any new path by which records pass between logs to this model.
+//!
 //! Invariants: marks, cursors and the verdict on the metadata are the code that a node runs; the
 //! checker runs the restored cluster, and looks only for the job.
 

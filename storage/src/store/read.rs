@@ -5,6 +5,9 @@
 //! verified first; damaged records are skipped and counted. A read error counts as damage only at
 //! the caller's request. A read that starts below the high-watermark and has room for a record
 //! advances or fails, so a caller may repeat it until it reaches that mark.
+//!
+//! Readers hold locks, so one that went round in circles would stop its partition. A caller's loop
+//! must therefore end at the high-watermark, even if its own range goes further.
 
 use super::Store;
 use super::cache::{REQUESTED_BYTES, limit_bytes};

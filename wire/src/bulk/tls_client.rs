@@ -4,6 +4,9 @@
 //! reads large pieces into a buffer of its own, where rustls decrypts them. It then knows how many
 //! bytes are missing, and sleeps until they are there. All records are rustls's work.
 //!
+//! rustls still copies each record once at either end. Sealing records ourselves would save that,
+//! but a record layer of our own is not worth the risk.
+//!
 //! Invariants: only bytes of authentic records are returned, in order and once; between calls
 //! rustls has seen every whole record; the low-water mark is never above the bytes that must come.
 

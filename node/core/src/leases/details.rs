@@ -1,5 +1,8 @@
 //! The stack traces of failed deliveries. They are hints, which are neither saved nor moved.
 //!
+//! A detail is much larger than a reason. Many jobs usually fail in the same way, so they share one
+//! text.
+//!
 //! Invariants: a detail ends with its failure's [reason](super::reasons); a text is kept once, and
 //! exactly while a job has it; retries cannot take the room of records that are about to die.
 

@@ -1,5 +1,8 @@
 //! Operator commands on a lease table: listing unfinished jobs, purging, and giving a job back.
 //!
+//! The command of a purge names an offset and an epoch. So even if it arrives late, it cannot hit a
+//! record that was stored after the log's end was read.
+//!
 //! Invariants: no command is accepted during a handover, which could undo it; a purge ends below an
 //! offset that was read before it was requested; no command delivers a record before its own due
 //! time.

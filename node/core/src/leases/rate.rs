@@ -1,11 +1,16 @@
 //! A partition's share of its topic's `max_rate`: a token bucket, from which every lease takes one
-//! token.
+//! token. Each partition has its own, so that a delivery never has to ask another node for a token.
 //!
 //! The bucket is neither saved nor moved. It begins empty, so no restart or move adds a token.
 //!
 //! So that a topic's deliveries are even, its partitions' tokens fall due one after the other: each
 //! partition has a *window* in every period of the wall clock, and a token that is complete outside
 //! of it waits for the next. That only delays, and a token that is due stays so.
+//!
+//! After a start, a move, a change of the rate or an idle time, the first job can therefore wait
+//! one period for its token, and almost another for the window. Idle partitions can spend their due
+//! tokens together. There are no windows with a single partition, with a burst of more than one
+//! token, or while the owner does not trust its clock.
 //!
 //! Invariants: in any time, the leases that were not given back unread are at most the share's
 //! worth plus the burst; a table that awaits its handover has no tokens, since the previous owner

@@ -9,6 +9,9 @@
 //! * a node whose disk is full or hangs receives nothing, and the others share what it cannot take;
 //! * a moving partition counts at its target and is left alone, unless it is stuck or its drain
 //!   was cancelled;
+//! * no plan drops what may be the best copy: if a move's source is silent or its disk is failing,
+//!   the target's copy may soon be the only one, so code that cancels or redirects a move must
+//!   first ask `may_be_best_copy`;
 //! * every step gets closer to balance, so replanning reaches a fixpoint and never oscillates;
 //! * preferences (child apart from its parent, topics spread, even load, fewest bytes) choose
 //!   among equally short plans and never lengthen one, so load alone starts no move;
