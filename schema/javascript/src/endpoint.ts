@@ -26,7 +26,7 @@ const ROUND_TRIP_MAX_MS = 500;
 const LOGINS_MAX = 16;
 
 export interface Request {
-  method: "GET" | "POST" | "PUT" | "DELETE";
+  method: "GET" | "POST" | "PUT" | "PATCH" | "DELETE";
   path: string;
   expects: Expected;
   body?: string;

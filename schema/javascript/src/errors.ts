@@ -1,7 +1,7 @@
 import { checkMs, checkNames } from "./checks.js";
-import type { Added } from "./types.js";
+import type { Added, Unreached } from "./types.js";
 
-/** `code` is one of Narad's HTTP interface, or else `tooOld`, `handlersHung` or `aborted`. */
+/** `code` is one of the HTTP interface, `tooOld`, `handlersHung`, `aborted` or `incomplete`. */
 export class NaradError extends Error {
   override name = "NaradError";
   readonly code: string;
@@ -62,6 +62,20 @@ export class GapError extends NaradError {
   }
 }
 
+/** A redrive has ended, and has left jobs in the dead-letter topic. */
+export class RedriveError extends NaradError {
+  override name = "RedriveError";
+  /** The jobs that did go back. */
+  readonly moved: number;
+
+  constructor(moved: number, reasons: string[]) {
+    const message = `the redrive has moved ${moved}, but not all: ${reasons.join("; ")}`;
+
+    super("incomplete", message, "remove the cause, and redrive again");
+    this.moved = moved;
+  }
+}
+
 /** Throw it to fail a job, with `delayMs` in place of the topic's backoff. */
 export class Retry extends Error {
   override name = "Retry";
@@ -111,7 +125,16 @@ function shareAmongCopies(name: string, kind: { prototype: Error }): void {
 }
 
 // A minifier renames classes, but not these keys.
-const SHARED = { NaradError, UnknownOutcomeError, BulkError, GapError, Retry, Postpone, Reject };
+const SHARED = {
+  NaradError,
+  UnknownOutcomeError,
+  BulkError,
+  GapError,
+  RedriveError,
+  Retry,
+  Postpone,
+  Reject,
+};
 for (const [name, kind] of Object.entries(SHARED)) shareAmongCopies(name, kind);
 
 const NOT_DONE_YET = new Set([
@@ -127,6 +150,10 @@ export function mayHaveHappened(error: NaradError): boolean {
 /** Whether the same call can succeed later, or at another node. */
 export function isTransient(error: NaradError): boolean {
   return NOT_DONE_YET.has(error.code) || mayHaveHappened(error);
+}
+
+export function leftOut(unreached: Unreached[]): string {
+  return unreached.map(({ node, reason }) => `${node} is left out: ${reason}`).join("; ");
 }
 
 /** The error in a node's JSON. */

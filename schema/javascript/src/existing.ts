@@ -1,11 +1,17 @@
-// Compares a topic that exists with the settings that `create` was given.
+// A topic's settings: their names, and how those of a topic that exists compare with `create`'s.
 
 import { NaradError } from "./errors.js";
 import type { TopicSettings } from "./types.js";
 import { logToStandardError } from "./worker/text.js";
 
+export const SETTINGS = [
+  ...["partitions", "deleteAcked", "maxDeliveries", "deadLetter", "retryBackoff", "maxRate"],
+  ...["ordered", "dedupUntilDone", "dedupWindowMs", "visibilityMs", "retentionMs"],
+  ...["retentionBytes", "quotaBytes", "maxRecordBytes", "maxLeases"],
+  ...["replaceWaiting", "fair", "keyMaxLeases"],
+];
 /** A program that counts on one of these would run wrongly, and no command can change them. */
-const ONLY_AT_CREATION = ["ordered", "replaceWaiting"];
+export const ONLY_AT_CREATION = ["ordered", "replaceWaiting"];
 /** For these, 0 asks for a default that only the node knows. */
 const NEVER_ZERO = ["partitions", "visibilityMs", "maxRecordBytes", "maxLeases", "dedupWindowMs"];
 const UNITS_MS: [RegExp, number][] = [
@@ -22,8 +28,13 @@ export interface TopicLine {
   settings: Record<string, unknown>;
 }
 
-export function snakeCase(name: string): string {
+function snakeCase(name: string): string {
   return name.replace(/[A-Z]/g, "_$&").toLowerCase();
+}
+
+export function settingFields(settings: TopicSettings): Record<string, unknown> {
+  const fields = Object.entries(settings).map(([name, value]) => [snakeCase(name), value]);
+  return Object.fromEntries(fields);
 }
 
 /** Throws if the topic can never become what was asked for, and logs any other difference. */

@@ -2,7 +2,7 @@
 
 import { isUint8Array } from "node:util/types";
 import { decodeKey, type Keyed } from "./codec.js";
-import { mayHaveHappened, NaradError, UnsentError } from "./errors.js";
+import { leftOut, mayHaveHappened, NaradError, UnsentError } from "./errors.js";
 import type { KeyJobs, Keys, Unreached } from "./types.js";
 
 /** How long a node may wait for the others during a purge. */
@@ -52,8 +52,8 @@ export function decodeKeys({ keys, unindexed, unreached }: KeysLine): Keys {
 export function decodePurged({ records, unreached }: PurgedLine): number {
   if (unreached.length === 0) return records;
 
-  const missing = unreached.map(({ node, reason }) => `${node} is left out: ${reason}`).join("; ");
-  throw new NaradError("unavailable", `the count is ${records}, but ${missing}`, "repeat it later");
+  const message = `the count is ${records}, but ${leftOut(unreached)}`;
+  throw new NaradError("unavailable", message, "repeat it later");
 }
 
 export function mayHavePurged(error: NaradError): boolean {

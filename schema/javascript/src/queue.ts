@@ -1,10 +1,13 @@
 import { randomUUID } from "node:crypto";
+import { alter, setPaused } from "./alter.js";
 import { checkName, checkNames, checkTimer, checkTopic, checkWhole } from "./checks.js";
 import { type Cluster, clusterOf } from "./cluster.js";
 import { checkDedupId, encodeJob } from "./codec.js";
+import { counts } from "./counts.js";
 import type { Answer, Request } from "./endpoint.js";
 import { asValue, BulkError, mayHaveHappened, NaradError } from "./errors.js";
-import { checkExisting, snakeCase, type TopicLine } from "./existing.js";
+import { checkExisting, SETTINGS, settingFields, type TopicLine } from "./existing.js";
+import { listJobs } from "./jobs.js";
 import {
   checkKey,
   decodeKeys,
@@ -15,13 +18,20 @@ import {
   type PurgedLine,
 } from "./keys.js";
 import { type NewJob, Outbox } from "./outbox.js";
+import { redrive, redriveJob } from "./redrive.js";
 import { replay } from "./replay.js";
 import { decodeSchedule, encodeSchedule, type ScheduleLine } from "./schedules.js";
+import type { Source } from "./source.js";
 import type {
+  Abortable,
   Added,
+  AlterOptions,
   BulkJob,
+  Counts,
   JobOptions,
+  JobsOptions,
   Keys,
+  ListedJob,
   QueueOptions,
   Replayed,
   ReplayOptions,
@@ -33,23 +43,14 @@ import type {
 const JOB_OPTIONS = ["key", "headers", "delayMs", "at", "dedupId"];
 const ADD_OPTIONS = [...JOB_OPTIONS, "signal"];
 const BULK_FIELDS = ["data", ...JOB_OPTIONS];
-const SETTINGS = [
-  ...["partitions", "deleteAcked", "maxDeliveries", "deadLetter", "retryBackoff", "maxRate"],
-  ...["ordered", "dedupUntilDone", "dedupWindowMs", "visibilityMs", "retentionMs"],
-  ...["retentionBytes", "quotaBytes", "maxRecordBytes", "maxLeases"],
-  ...["replaceWaiting", "fair", "keyMaxLeases"],
-];
 
-interface Abortable {
-  signal?: AbortSignal | undefined;
-}
-
-/** Adds jobs to a topic. It needs no closing, since idle connections keep no process alive. */
+/** Adds jobs to a topic, and looks after it. It needs no closing, and keeps no process alive. */
 export class Queue<Data = unknown> {
   readonly name: string;
   readonly #path: string;
   readonly #cluster: Cluster;
   readonly #outbox: Outbox;
+  readonly #source: Source;
   readonly #giveUpMs: number;
   readonly #drawsIds: boolean;
 
@@ -64,6 +65,7 @@ export class Queue<Data = unknown> {
     if (typeof this.#drawsIds !== "boolean") throw new TypeError("dedupIds must be true or false");
 
     this.#outbox = new Outbox(this.#cluster, this.#path, this.#giveUpMs);
+    this.#source = { cluster: this.#cluster, topicPath: this.#path, giveUpMs: this.#giveUpMs };
   }
 
   /**
@@ -78,8 +80,7 @@ export class Queue<Data = unknown> {
     if (!(found instanceof NaradError)) return checkExisting(found.lines[0] as TopicLine, settings);
     if (found.code !== "unknownTopic") throw found;
 
-    const fields = Object.entries(settings).map(([name, value]) => [snakeCase(name), value]);
-    const body = JSON.stringify({ name: this.name, ...Object.fromEntries(fields) });
+    const body = JSON.stringify({ name: this.name, ...settingFields(settings) });
     const made = await this.#call({ method: "POST", path: "/v1/topics", expects: "created", body });
     if (!(made instanceof NaradError)) return;
     if (made.code !== "topicExists") throw made;
@@ -147,8 +148,56 @@ export class Queue<Data = unknown> {
    * deleted offsets and damaged records.
    */
   replay(partition: number, options: ReplayOptions = {}): AsyncIterableIterator<Replayed<Data>> {
-    const source = { cluster: this.#cluster, topicPath: this.#path, giveUpMs: this.#giveUpMs };
-    return replay(source, partition, options);
+    return replay(this.#source, partition, options);
+  }
+
+  /** The unfinished jobs by state. It fails with `unavailable` if a partition is not counted. */
+  counts(options: Abortable = {}): Promise<Counts> {
+    return counts(this.#source, options);
+  }
+
+  /**
+   * Lists the unfinished jobs without leasing them. Failed jobs are those of the dead-letter topic.
+   * If any are missing, it throws after it has given all the others.
+   */
+  jobs(options: JobsOptions = {}): AsyncIterableIterator<ListedJob<Data>> {
+    return listJobs(this.#source, options);
+  }
+
+  /**
+   * Sends the jobs of this dead-letter topic back to where they came from, and resolves to their
+   * number. It throws a `RedriveError` if any have stayed.
+   */
+  redrive(options: Abortable = {}): Promise<number> {
+    return redrive(this.#source, options);
+  }
+
+  /** Sends one job of this dead-letter topic back, and resolves to the topic that has it now. */
+  async redriveJob(
+    job: Pick<Replayed, "topic" | "partition" | "offset">,
+    options: Abortable = {},
+  ): Promise<string> {
+    // The place of another topic's job would name some other job here.
+    if (job?.topic !== this.name) throw new TypeError(`redriveJob takes a job of ${this.name}`);
+    return redriveJob(this.#source, job, options);
+  }
+
+  /** Stops deliveries. It fails with `unavailable` if an owner has not heard of that yet. */
+  pause(options: Abortable = {}): Promise<void> {
+    return setPaused(this.#source, true, options);
+  }
+
+  /** Ends a pause. It fails as `pause` does. */
+  resume(options: Abortable = {}): Promise<void> {
+    return setPaused(this.#source, false, options);
+  }
+
+  /** Changes these settings, and leaves the others. A change that is refused changes nothing. */
+  alter(
+    settings: Omit<TopicSettings, "ordered" | "replaceWaiting">,
+    options: AlterOptions = {},
+  ): Promise<void> {
+    return alter(this.#source, settings, options);
   }
 
   /**

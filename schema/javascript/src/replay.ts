@@ -1,9 +1,9 @@
 // Reads a partition's records without leases, page after page.
 
 import { checkNames, checkWhole } from "./checks.js";
-import type { Cluster } from "./cluster.js";
 import type { Message } from "./codec.js";
 import { GapError, NaradError } from "./errors.js";
+import { callTopic, type Source } from "./source.js";
 import { StoredJob } from "./stored.js";
 import type { Replayed, ReplayOptions } from "./types.js";
 
@@ -19,13 +19,6 @@ interface Page {
   logEnd: number;
   /** An owner of 0.21.0 does not name it. */
   topicId: string | undefined;
-}
-
-/** Where the pages come from. */
-export interface Source {
-  cluster: Cluster;
-  topicPath: string;
-  giveUpMs: number;
 }
 
 function checkOffset(name: string, offset: number): number {
@@ -45,12 +38,11 @@ async function readPage(
   signal: AbortSignal | undefined,
 ): Promise<Page> {
   const wait = waitMs > 0 ? `&wait=${waitMs}ms` : "";
-  const path = `${source.topicPath}/records?${query}&max=${PAGE_RECORDS}${wait}`;
+  const path = `/records?${query}&max=${PAGE_RECORDS}${wait}`;
   const request = { method: "GET", path, expects: "records", waitMs, signal } as const;
 
-  const { endpoint, headers, lines } = await source.cluster
-    .call(request, source.giveUpMs + waitMs, () => signal?.aborted ?? false)
-    .finally(() => signal?.throwIfAborted());
+  const { endpoint, headers, lines } = await callTopic(source, request);
+  signal?.throwIfAborted();
 
   // Such a node would also pass over gaps without a word.
   if (headers["narad-next-offset"] === undefined) {

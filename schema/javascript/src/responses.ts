@@ -19,6 +19,7 @@ const isOutcome = (line: Line): boolean =>
   typeof line.offset === "number" || line.ok === true || problemIn(line) !== undefined;
 const isPurged = (line: Line): boolean =>
   typeof line.records === "number" && Array.isArray(line.unreached);
+const isRedrive = (line: Line): boolean => typeof line.redrive === "object";
 
 const SHAPES = {
   outcomes: { statuses: [200, 207], isBatch: true, fits: isOutcome },
@@ -29,6 +30,11 @@ const SHAPES = {
   cancelled: { statuses: [200], isBatch: false, fits: (line) => typeof line.outcome === "string" },
   keys: { statuses: [200], isBatch: false, fits: (line) => typeof line.unindexed === "number" },
   purged: { statuses: [200], isBatch: false, fits: isPurged },
+  jobs: { statuses: [200], isBatch: false, fits: (line) => "next_page_token" in line },
+  paused: { statuses: [200], isBatch: false, fits: (line) => Array.isArray(line.unreached) },
+  redriving: { statuses: [202], isBatch: false, fits: isRedrive },
+  redrive: { statuses: [200], isBatch: false, fits: isRedrive },
+  redriven: { statuses: [200], isBatch: false, fits: (line) => typeof line.to === "string" },
   schedule: { statuses: [200], isBatch: false, fits: (line) => Array.isArray(line.next_runs_ms) },
   schedules: { statuses: [200], isBatch: false, fits: (line) => Array.isArray(line.schedules) },
   owners: { statuses: [200], isBatch: false, fits: (line) => Array.isArray(line.owners) },

@@ -59,6 +59,15 @@ export interface TopicSettings {
   maxLeases?: number | undefined;
 }
 
+export interface Abortable {
+  signal?: AbortSignal | undefined;
+}
+
+export interface AlterOptions extends Abortable {
+  /** Sets a lower retention even if that deletes unfinished jobs. */
+  acceptLoss?: boolean | undefined;
+}
+
 export interface JobOptions {
   /** Jobs of one key go to one partition. It cannot be empty. */
   key?: string | Uint8Array | undefined;
@@ -183,6 +192,42 @@ export interface ReplayOptions {
   follow?: boolean | undefined;
   /** Ends the replay, which then throws the signal's reason. */
   signal?: AbortSignal | undefined;
+}
+
+/** A topic's unfinished jobs. */
+export interface Counts {
+  ready: number;
+  inFlight: number;
+  /** They wait for a retry, or for a time of their own. */
+  delayed: number;
+  /** Those of `delayed` that wait for a retry. */
+  retrying: number;
+  /** They are due, but held back, as by a pause or a rate. */
+  blocked: number;
+  /** They have used up their deliveries, and are not in the dead-letter topic yet. */
+  spent: number;
+  /** They are on disk, and on their way to their owner. No listing has them yet. */
+  undispatched: number;
+  paused: boolean;
+}
+
+/** In a listing, `ready` includes the blocked and the spent jobs. */
+export type JobState = "ready" | "inFlight" | "delayed";
+
+export interface JobsOptions extends Abortable {
+  /** Default: all states. */
+  state?: JobState | undefined;
+}
+
+/** An unfinished job, as a listing shows it. */
+export interface ListedJob<Data = unknown> extends Replayed<Data> {
+  readonly state: JobState;
+  /** Its deliveries from this topic. A dead letter has the earlier ones in `narad.deliveries`. */
+  readonly deliveries: number;
+  /** Why its last delivery failed, or why it is a dead letter, if that is known. */
+  readonly reason: string | undefined;
+  /** The stack trace of that failure, if it is known. */
+  readonly detail: string | undefined;
 }
 
 export interface Job<Data = unknown> extends Replayed<Data> {
