@@ -20,7 +20,7 @@ The package is left in target/javascript.
 USAGE
 }
 
-TESTS=(api queue data keys replay schedules lost-jobs worker proxies tls applications outages manual rust)
+TESTS=(api queue care data keys replay schedules lost-jobs worker proxies tls applications outages manual rust)
 OLD_TREE=""
 FAILED=()
 case "$#:${1:-}" in

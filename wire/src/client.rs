@@ -71,7 +71,7 @@ pub use consumer::worker::{Failure, SlotGuard, Task, Topics, Worker, WorkerOptio
 pub use consumer::{Consumer, ConsumerOptions, Settled};
 pub use dedup_ids::random_dedup_id;
 pub use handle::{Client, ClientOptions};
-pub use maintenance::{Backup, BackupView};
+pub use maintenance::{Backup, BackupView, Trimmed};
 pub use model::{Delivery, Lease, Produced, ReplayBatch, Replayed, Stored};
 pub use name::{default_consumer_name, set_consumer_name};
 pub use narad_core::ids::{Nonce, Offset, PartitionIndex, TopicId, WallMs};

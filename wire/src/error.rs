@@ -21,6 +21,10 @@ pub const GOODBYE: &str = "narad:goodbye";
 /// which it has not confirmed. Their deliveries then do not count.
 pub(crate) const UNREAD: &str = "narad:unread";
 
+/// The hint for a record that is too large for any topic.
+pub const LARGE_PAYLOAD_HINT: &str = "no topic takes more than 1MiB: keep it elsewhere and send its \
+                                      name, as \"Large payloads\" in records.md of the manual shows";
+
 /// The name of an error code, as the Cap'n Proto schema spells it.
 pub fn code_name(code: ErrorCode) -> &'static str {
     match code {

@@ -5,7 +5,7 @@
 //! still has to give back any other job that it meets.
 
 use crate::error::{RigError, call};
-use narad_core::ids::{Offset, PartitionIndex, WallMs};
+use narad_core::ids::{Offset, PartitionIndex};
 use narad_wire::client::calls::ReplayRequest;
 use narad_wire::client::{Client, PartitionView, TopicView};
 
@@ -70,14 +70,12 @@ async fn sample(
     }
 
     for from in [partition.frontier, partition.hwm.saturating_sub(1)] {
-        let ask = ReplayRequest {
-            partition: PartitionIndex(partition.index),
-            from: Offset(from),
-            from_time: WallMs(0),
-            to: Offset(u64::MAX),
-            max_records: SAMPLE_RECORDS,
-            max_bytes: SAMPLE_BYTES,
-        };
+        let ask = ReplayRequest::open_ended(
+            PartitionIndex(partition.index),
+            Offset(from),
+            SAMPLE_RECORDS,
+            SAMPLE_BYTES,
+        );
         let batch = call("reading the topic", client.replay_once(topic, ask).await)?;
         values.extend(batch.records.into_iter().map(|stored| stored.record.value));
     }

@@ -41,14 +41,12 @@ pub(crate) async fn topic(
     for partition in 0..partitions {
         let mut at = Offset(0);
         loop {
-            let ask = ReplayRequest {
-                partition: PartitionIndex(partition),
-                from: at,
-                from_time: narad_core::ids::WallMs(0),
-                to: Offset(u64::MAX),
-                max_records: RECORDS,
-                max_bytes: u32::try_from(READ_MAX_BYTES).expect("the limit fits"),
-            };
+            let ask = ReplayRequest::open_ended(
+                PartitionIndex(partition),
+                at,
+                RECORDS,
+                u32::try_from(READ_MAX_BYTES).expect("the limit fits"),
+            );
             let batch = servers.next().replay_once(name, ask).await;
             let batch = call("reading a partition back", batch)?;
 

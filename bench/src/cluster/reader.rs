@@ -4,7 +4,7 @@
 //! change the B that is being measured. This reader fetches only one of the newest.
 
 use crate::error::{RigError, call};
-use narad_core::ids::{Offset, PartitionIndex, WallMs};
+use narad_core::ids::{Offset, PartitionIndex};
 use narad_wire::client::Client;
 use narad_wire::client::calls::ReplayRequest;
 use std::cell::Cell;
@@ -44,14 +44,7 @@ pub(super) async fn longest_pause(
 
 /// Reads one record, if there is one, and returns where the log ends.
 async fn read_from(client: &Client, topic: &str, from: Offset) -> Result<Offset, RigError> {
-    let ask = ReplayRequest {
-        partition: PartitionIndex(0),
-        from,
-        from_time: WallMs(0),
-        to: Offset(u64::MAX),
-        max_records: 1,
-        max_bytes: 4 << 10,
-    };
+    let ask = ReplayRequest::open_ended(PartitionIndex(0), from, 1, 4 << 10);
     let batch = call("reading new jobs", client.replay_once(topic, ask).await)?;
     Ok(batch.hwm)
 }

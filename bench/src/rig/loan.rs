@@ -15,7 +15,7 @@ use crate::error::{RigError, call};
 use futures::FutureExt;
 use glommio::timer::sleep;
 use narad_cli::stderr_line;
-use narad_core::ids::{Offset, PartitionIndex, WallMs};
+use narad_core::ids::{Offset, PartitionIndex};
 use narad_wire::client::calls::ReplayRequest;
 use narad_wire::client::{Client, MemberView, Record, Settings, TopicView};
 use narad_wire::error::{ErrorCode, WireError};
@@ -282,14 +282,12 @@ async fn last_entry(client: &Client, journal: &TopicView) -> Result<Option<Entry
         return Err(unreadable("its owner does not answer".into()));
     }
 
-    let ask = ReplayRequest {
-        partition: PartitionIndex(0),
-        from: Offset(end_of(journal).saturating_sub(ENTRIES_READ.into())),
-        from_time: WallMs(0),
-        to: Offset(u64::MAX),
-        max_records: ENTRIES_READ,
-        max_bytes: 64 << 10,
-    };
+    let ask = ReplayRequest::open_ended(
+        PartitionIndex(0),
+        Offset(end_of(journal).saturating_sub(ENTRIES_READ.into())),
+        ENTRIES_READ,
+        64 << 10,
+    );
     let batch = client.replay_once(JOURNAL, ask).await;
     let batch = batch.map_err(|error| unreadable(error.to_string()))?;
 

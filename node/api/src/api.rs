@@ -34,6 +34,7 @@ pub(crate) mod response_memory;
 mod roster;
 pub(crate) mod schedules;
 pub(crate) mod topics;
+mod trim;
 mod upgrades;
 pub(crate) mod upkeep;
 pub(crate) mod users;

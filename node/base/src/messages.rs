@@ -15,6 +15,7 @@ pub mod backup;
 pub mod commands;
 mod requests;
 mod shard;
+pub mod trim;
 
 pub use requests::{
     MoveStepRequest, ShardAdminRequest, ShardAppendRequest, ShardConsumerRequest, ShardRequest,

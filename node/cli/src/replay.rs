@@ -24,7 +24,7 @@ use narad_core::record::Record;
 use narad_text::time_parsing::parse_timestamp_or_age;
 use narad_text::units;
 use narad_wire::client::Replay;
-use narad_wire::error::{ErrorCode, Subcode, WireError, WireFault};
+use narad_wire::error::{Subcode, WireError};
 use narad_wire::runtime::Tokio;
 use offsets::FirstOffsets;
 use printer::Printer;
@@ -112,11 +112,16 @@ impl<'a> ReplayedTopic<'a> {
         }
     }
 
-    fn replay(&self, args: &ReplayArgs, partition: u32) -> Replay<Tokio> {
-        let from = Offset(args.named_offset(partition).unwrap_or(0));
+    /// Begins at the `named` offset, which must be kept, or else at the oldest record.
+    fn replay(&self, args: &ReplayArgs, partition: u32, named: Option<u64>) -> Replay<Tokio> {
+        let from = Offset(named.unwrap_or(0));
         let to = args.to.map(Offset);
         let replay = self.first.sibling(PartitionIndex(partition), from, to);
-        replay.from_time(WallMs(args.from_time.unwrap_or(0)))
+        let replay = replay.from_time(WallMs(args.from_time.unwrap_or(0)));
+        match named {
+            Some(_) => replay.exact(),
+            None => replay,
+        }
     }
 
     /// `None` if no node tells. Fails if the name is another topic's by now, whose records the
@@ -239,8 +244,8 @@ async fn begin_all(
     printer: &mut Printer,
 ) -> Result<Vec<(u32, Replay<Tokio>)>, Stop> {
     let begin_one = async |partition| {
-        let mut replay = topic.replay(args, partition);
-        let oldest = begin(&mut replay, partition, args.named_offset(partition)).await;
+        let mut replay = topic.replay(args, partition, args.named_offset(partition));
+        let oldest = replay.begin().await;
         (partition, replay, oldest)
     };
     let beginnings = stream::iter(topic.partitions(args)).map(begin_one);
@@ -261,29 +266,11 @@ async fn begin_all(
     gap.map_or(Ok(replays), |error| Err(error.into()))
 }
 
-/// As [`Replay::begin`], but an offset of 0 that is `named` must be kept, like any other.
-async fn begin(
-    replay: &mut Replay<Tokio>,
-    partition: u32,
-    named: Option<u64>,
-) -> Result<Offset, WireError> {
-    let oldest = replay.begin().await?;
-    if named == Some(0) && oldest > Offset(0) {
-        let fault = WireFault::new(ErrorCode::Refused, deleted_before(partition, oldest));
-        return Err(fault.detail(Subcode::RecordsDeleted).into());
-    }
-    Ok(oldest)
-}
-
-fn deleted_before(partition: u32, oldest: Offset) -> String {
-    let last = oldest.0 - 1;
-    format!("partition {partition}: offsets 0 to {last} are no longer kept")
-}
-
 /// Tells a user who has named no offset that the log does not begin at 0.
 fn note_deleted(args: &ReplayArgs, partition: u32, oldest: Offset, printer: &Printer) {
     if args.named_offset(partition).is_none() && oldest > Offset(0) {
-        let deleted = deleted_before(partition, oldest);
+        let last = oldest.0 - 1;
+        let deleted = format!("partition {partition}: offsets 0 to {last} are no longer kept");
         let notice = format!("{deleted} (retention, trim or --delete-acked)");
         printer.progress.print_notice(&notice);
     }

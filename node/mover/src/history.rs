@@ -3,6 +3,7 @@
 //! Invariants: the history is bounded; every figure is measured.
 
 use crate::limits::FINISHED_MOVES_KEPT;
+use narad_base::clock::wall_ms;
 use narad_base::context::NodeContext;
 use narad_base::messages::TakeoverCost;
 use narad_base::metrics::{FreezeLabel, Metrics, MoveFreezePhase, MoveLabel, MoveOutcome as Ended};
@@ -207,6 +208,7 @@ impl FinishedMoveHistory {
 
         view.outcome = name.into();
         view.phase = "done".into();
+        view.ended_at_ms = wall_ms().0;
 
         metrics
             .moves_ended

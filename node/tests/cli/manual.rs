@@ -124,6 +124,7 @@ fn the_packaged_manual_has_every_page_and_no_dead_link() {
         "machines.md",
         "moves.md",
         "narad.toml",
+        "records.md#large-payloads",
         "security.md",
     ] {
         assert!(is_alive(dir.path(), &pages[0], link), "{link}");

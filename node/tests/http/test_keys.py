@@ -79,3 +79,13 @@ def test_a_purge_without_a_key_or_of_ids_is_refused(node: Node, fair: str, query
     node.fill(fair, keyed("ann", None, None))
     assert refusal(node.http.post(f"{fair}/purge-key?{query}")) == (400, "invalid")
     assert ready(node, fair) == [(None, 2), ("ann", 1)]
+
+
+def test_a_key_is_purged_in_base64(node: Node, fair: str) -> None:
+    node.fill(fair, [{"payload": "job", **BINARY}, *keyed(BINARY["key"])])
+    node.http.post(f"{fair}/purge-key", json=BINARY).raise_for_status()
+    assert [job.get("key_encoding") for job in node.get(f"{fair}/jobs")["jobs"]] == [None]
+
+
+def test_a_key_that_is_no_base64_is_refused(node: Node, fair: str) -> None:
+    assert refusal(node.http.post(f"{fair}/purge-key?key=ann!&key_encoding=base64")) == (400, "invalid")

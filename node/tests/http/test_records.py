@@ -129,3 +129,9 @@ def test_an_abandoned_long_poll_loses_no_lease(pair: tuple[Node, Node], topic: s
             assert b"receipt_handle" not in poll.makefile("rb").read()
         message = node.get(f"{topic}/consume", wait="30s")
         assert (message["payload"], message["deliveries"]) == (node.name, 1)
+
+
+@pytest.mark.parametrize("route", ["produce", "records"])
+def test_a_record_too_large_for_any_topic_gets_the_recipe(node: Node, topic: str, route: str) -> None:
+    answer = node.http.post(f"{topic}/{route}", json={"payload": "x" * (2**20 + 1)})
+    assert "Large payloads" in answer.text and "max-record-bytes" not in answer.text

@@ -25,3 +25,4 @@ mod scattered_jobs;
 mod schedules;
 mod settings_guard;
 mod shared_turns;
+mod trim_reasons;

@@ -5,6 +5,9 @@ import { decodeKey, type Keyed } from "./codec.js";
 import { leftOut, mayHaveHappened, NaradError, UnsentError } from "./errors.js";
 import type { KeyJobs, Keys, Unreached } from "./types.js";
 
+/** A request's head has at most 8 KiB. A longer key goes in the body, which needs 0.22.0. */
+export const URL_KEY_MAX_CHARS = 7_000;
+
 /** How long a node may wait for the others during a purge. */
 export const PURGE_WAIT_MS = 15_000;
 
@@ -31,6 +34,10 @@ export function checkKey(key: string | Uint8Array): string | Uint8Array {
   if ((typeof key === "string" || isUint8Array(key)) && key.length > 0) return key;
 
   throw new TypeError("key must be text or bytes, and cannot be empty");
+}
+
+export function keyBody(key: string | Uint8Array): string {
+  return JSON.stringify({ key: Buffer.from(key).toString("base64"), key_encoding: "base64" });
 }
 
 function decodeRow(line: KeyLine): KeyJobs {

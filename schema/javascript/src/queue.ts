@@ -13,9 +13,11 @@ import {
   decodeKeys,
   decodePurged,
   type KeysLine,
+  keyBody,
   mayHavePurged,
   PURGE_WAIT_MS,
   type PurgedLine,
+  URL_KEY_MAX_CHARS,
 } from "./keys.js";
 import { type NewJob, Outbox } from "./outbox.js";
 import { redrive, redriveJob } from "./redrive.js";
@@ -225,12 +227,15 @@ export class Queue<Data = unknown> {
     checkNames("purgeKey", options, ["dryRun"]);
     const { dryRun = false } = options;
     if (typeof dryRun !== "boolean") throw new TypeError("dryRun must be true or false");
-    const path = `${this.#path}/purge-key?key=${escaped(checkKey(key))}&dry_run=${dryRun}`;
+    const inUrl = escaped(checkKey(key));
+    const isLong = inUrl.length > URL_KEY_MAX_CHARS;
+    const path = `${this.#path}/purge-key?${isLong ? "" : `key=${inUrl}&`}dry_run=${dryRun}`;
 
     // A repeat would also end the jobs that the key has got since.
     const isFinal = dryRun ? undefined : mayHavePurged;
     const request = { method: "POST", path, expects: "purged", waitMs: PURGE_WAIT_MS } as const;
-    const answer = await this.#cluster.call(request, this.#giveUpMs, isFinal);
+    const withKey = isLong ? { ...request, body: keyBody(key) } : request;
+    const answer = await this.#cluster.call(withKey, this.#giveUpMs, isFinal);
 
     return decodePurged(answer.lines[0] as PurgedLine);
   }

@@ -70,6 +70,13 @@ test("keys", async (t) => {
     assert.deepEqual(await ready(queue), []);
   });
 
+  await t.test("a key that is too long for a URL is purged", async () => {
+    const key = "é".repeat(1_500);
+    const queue = await filled("long", [key, "ann"]);
+
+    assert.equal(await queue.purgeKey(key), 1);
+  });
+
   await t.test("only a dry run is resent after a lost answer", async () => {
     const queue = await filled("lost", ["ann"]);
 

@@ -46,6 +46,14 @@ impl Log {
             .collect()
     }
 
+    /// The time by which all records of a segment were stored. Until their [stamp](Self::stamp), it
+    /// lies in the far future.
+    pub fn stored_at(&self, segment: SegmentId) -> Option<WallMs> {
+        let state = self.0.state.borrow();
+        let position = state.position_of(segment)?;
+        Some(state.stored_at(&state.segments[position]))
+    }
+
     /// Records that all appends so far were stored by `now`. Records without a stamp never expire
     /// by age.
     pub fn stamp(&self, now: WallMs) {

@@ -442,6 +442,25 @@ pub struct ReplayRequest {
     pub max_bytes: u32,
 }
 
+impl ReplayRequest {
+    /// A request for the records from an offset on, whatever their times.
+    pub const fn open_ended(
+        partition: PartitionIndex,
+        from: Offset,
+        max_records: u32,
+        max_bytes: u32,
+    ) -> Self {
+        Self {
+            partition,
+            from,
+            from_time: WallMs(0),
+            to: Offset(u64::MAX),
+            max_records,
+            max_bytes,
+        }
+    }
+}
+
 /// Reads records without leases at one node.
 pub async fn replay<R: Runtime>(
     runtime: &R,

@@ -28,19 +28,29 @@ pub struct BackupView {
     pub warning: String,
 }
 
+/// What a trim has done on one node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Trimmed {
+    /// The number of deleted records.
+    pub records: u64,
+    /// Their bytes on disk.
+    pub bytes: u64,
+    /// Sentences for people on why records stay, and until when.
+    pub kept: Vec<String>,
+}
+
 impl<R: Runtime> Client<R> {
-    /// Deletes the acknowledged records of a topic on the node at `addr`; answers their number and
-    /// bytes.
+    /// Deletes the acknowledged records of a topic on the node at `addr`.
     ///
     /// # Errors
     /// [`WireError`]; doing it again is harmless.
-    pub async fn trim_topic(&self, addr: &str, name: &str) -> Result<(u64, u64), WireError> {
+    pub async fn trim_topic(&self, addr: &str, name: &str) -> Result<Trimmed, WireError> {
         let mut request = self.pool().node(addr).await?.trim_topic_request();
         request.get().set_name(name);
-        answer!(self, DISK_WORK, request, |r| Ok((
-            r.get_records(),
-            r.get_bytes()
-        )))
+        answer!(self, DISK_WORK, request, |r| Ok(
+            crate::read_fields!(r, Trimmed; records, bytes, kept[])
+        ))
     }
 
     /// Fetches the diagnostics of the node at `addr` for a bug report, as JSON.

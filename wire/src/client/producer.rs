@@ -285,7 +285,8 @@ impl<R: Runtime> Producer<R> {
                 "a record of {bytes} bytes; a batch carries at most {}",
                 limits::BATCH_MAX_BYTES
             );
-            return Err(WireFault::new(ErrorCode::TooLarge, message).into());
+            let fault = WireFault::new(ErrorCode::TooLarge, message);
+            return Err(fault.hint(crate::error::LARGE_PAYLOAD_HINT).into());
         }
 
         // An empty record costs memory too.

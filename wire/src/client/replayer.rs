@@ -71,6 +71,13 @@ impl<R: Runtime> Replay<R> {
         self
     }
 
+    /// Takes a start at offset 0 literally, so that it is a gap if the log begins later.
+    #[must_use]
+    pub fn exact(mut self) -> Self {
+        self.progress.is_exact = true;
+        self
+    }
+
     /// Goes on beyond the end of the log: [`Self::next`] then waits for new records.
     #[must_use]
     pub fn follow(mut self) -> Self {

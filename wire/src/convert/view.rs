@@ -229,7 +229,8 @@ pub fn read_move(reader: move_::Reader<'_>) -> Result<MoveView, WireError> {
         ..read_fields!(reader, MoveView; topic, partition, source, target, move_id, phase,
             bytes_done, bytes_left, bytes_per_s, write_bytes_per_s, passes, converged, elapsed_ms,
             freeze_us, split(split), last_error, handoff_id, outcome, tails[], manual,
-            frozen_for_us, damaged_records, damage, ready_us, reread_bytes, waits_for)
+            frozen_for_us, damaged_records, damage, ready_us, reread_bytes, waits_for,
+            ended_at_ms)
     })
 }
 
@@ -245,7 +246,7 @@ pub fn write_move(mut builder: move_::Builder<'_>, view: &MoveView) {
     write_fields!(builder, view; topic, partition, source, target, move_id, phase, bytes_done,
         bytes_left, bytes_per_s, write_bytes_per_s, passes, converged, elapsed_ms, freeze_us,
         split(split), last_error, handoff_id, outcome, tails[], manual, frozen_for_us,
-        damaged_records, damage, ready_us, reread_bytes, waits_for);
+        damaged_records, damage, ready_us, reread_bytes, waits_for, ended_at_ms);
 }
 
 /// Encodes the partition moves of a rebalance plan.

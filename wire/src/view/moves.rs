@@ -146,6 +146,10 @@ pub struct MoveView {
     /// waits for it. Otherwise it is empty.
     #[serde(default)]
     pub waits_for: String,
+    /// When the move ended, in ms since 1970 by its target's clock. It is 0 while the move runs,
+    /// and from a target of 0.21.0.
+    #[serde(default)]
+    pub ended_at_ms: u64,
 }
 
 fn to_name<S: Serializer>(part: &Option<Bottleneck>, to: S) -> Result<S::Ok, S::Error> {
@@ -203,7 +207,7 @@ pub struct MovesView {
     #[serde(serialize_with = "serialize_running_moves")]
     #[schemars(with = "Vec<RunningMove>")]
     pub moves: Vec<MoveView>,
-    /// A bounded history of finished moves, latest last.
+    /// A bounded history of finished moves, in the order of their ends.
     pub finished: Vec<MoveView>,
 }
 

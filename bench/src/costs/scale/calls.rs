@@ -130,14 +130,7 @@ impl Subject {
     /// Calls that change nothing, and answer with one record at most.
     async fn queries(&self, first_new: Offset) -> Result<Figures, RigError> {
         let client = &self.stock.client;
-        let read = ReplayRequest {
-            partition: PartitionIndex(0),
-            from: first_new,
-            from_time: WallMs(0),
-            to: Offset(u64::MAX),
-            max_records: 1,
-            max_bytes: u32::MAX,
-        };
+        let read = ReplayRequest::open_ended(PartitionIndex(0), first_new, 1, u32::MAX);
         let list = JobsQuery {
             state: JobState::Waiting,
             partition: 0,

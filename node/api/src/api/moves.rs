@@ -64,6 +64,11 @@ async fn all(shard: &Rc<Shard>) -> MovesView {
     all.moves
         .sort_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
     all.finished.sort_by_key(|view| view.move_id);
+    // A large move ends long after the small ones that began with it. A target of 0.21.0 does not
+    // say when, which leaves only the order of the starts.
+    if all.finished.iter().all(|view| view.ended_at_ms > 0) {
+        all.finished.sort_by_key(|view| view.ended_at_ms);
+    }
     all
 }
 

@@ -5,8 +5,6 @@ use super::Api;
 use crate::limits::{METRICS_TOPIC_BYTES, REPORT_BASE_BYTES};
 use narad_base::context::NodeContext;
 use narad_base::faults;
-use narad_base::lookup::{read_barrier_before_delete, resolve_topic};
-use narad_base::messages::ShardAdminRequest;
 use narad_base::metrics::Audience;
 use narad_core::access::Operation;
 use narad_core::retention::{Retention, UNDELETABLE_ACKED_WARN_BYTES};
@@ -36,24 +34,6 @@ pub(crate) fn metrics_memory_bytes(ctx: &NodeContext) -> u64 {
 }
 
 impl Api {
-    /// Deletes the topic's acknowledged records on this node. Returns their number and bytes.
-    pub(crate) async fn delete_acked_records(&self, name: &str) -> Result<(u64, u64), WireFault> {
-        let _permit = self.enter(Operation::ChangeTopic, name).await?;
-        // The name may belong to a newer topic by now.
-        read_barrier_before_delete(self.ctx()).await?;
-        let topic = resolve_topic(self.ctx(), name).await?.id;
-        self.may_still_change(name)?;
-        self.audit(json!({ "command": "trim_topic", "name": name }));
-        let mut sum = (0, 0);
-        for shard in &self.ctx().shards {
-            let (records, bytes) = shard
-                .send_and_await_reply(|answer| ShardAdminRequest::Trim { topic, answer })
-                .await??;
-            sum = (sum.0 + records, sum.1 + bytes);
-        }
-        Ok(sum)
-    }
-
     /// Adds a hint on how to free space to the errors of a full disk. It would not help an ingress
     /// WAL that is at its cap.
     pub(super) async fn add_disk_full_hints(&self, outcomes: &mut [ProducedRecordOutcome]) {

@@ -16,8 +16,9 @@ use hyper::http::request::Parts;
 use narad_base::config::SecuritySettings;
 use narad_base::faults::{Quantity, check_size_limit};
 use narad_core::access::{Operation, hosts};
+use narad_core::defaults::RECORD_MAX_BYTES;
 use narad_core::overload::CallTimeout;
-use narad_wire::error::WireFault;
+use narad_wire::error::{LARGE_PAYLOAD_HINT, WireFault};
 use narad_wire::rpc::MemoryReservation;
 use serde::de::DeserializeOwned;
 use std::num::NonZeroU32;
@@ -105,11 +106,9 @@ impl HttpCall<'_> {
             .size_hint()
             .upper()
             .is_some_and(|bytes| bytes <= limits::PARAMETER_BODY_MAX_BYTES as u64);
-        let (body, reservation) = match inputs.body_max_bytes {
+        let long_max_bytes = inputs.long_parameters_max_bytes().filter(|_| !is_small);
+        let (body, reservation) = match inputs.body_max_bytes.or(long_max_bytes) {
             Some(max_bytes) => self.read(body, max_bytes).await?,
-            None if !is_small && inputs.has_long_parameter() => {
-                self.read(body, limits::JSON_BODY_MAX_BYTES).await?
-            }
             None => (read_parameters(body).await?, MemoryReservation::default()),
         };
 
@@ -156,7 +155,16 @@ impl HttpCall<'_> {
                     .await?
             }
         }
-        read_body(self.connection, &api, body, max_bytes).await
+
+        let is_one_record =
+            self.operation == Operation::Produce && max_bytes == RECORD_MAX_BYTES as usize;
+        let result = read_body(self.connection, &api, body, max_bytes).await;
+        result.map_err(|mut problem| {
+            if is_one_record && problem.status == 413 {
+                problem.hint = LARGE_PAYLOAD_HINT.into();
+            }
+            problem
+        })
     }
 
     /// Counts a data-plane request, such as a produce or ack, in the metrics by its outcome.

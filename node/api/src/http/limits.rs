@@ -39,6 +39,8 @@ pub(super) const REQUEST_BODY_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) const AWAITED_RECORD_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Largest JSON body.
 pub(super) const JSON_BODY_MAX_BYTES: usize = 1 << 20;
+/// Largest body that names a key: the longest key, with room for base64.
+pub(super) const KEY_BODY_MAX_BYTES: usize = 2 * narad_core::defaults::RECORD_MAX_BYTES as usize;
 /// Largest JSON Lines request body: the largest batch, with room for base64 and field names.
 pub(super) const BATCH_BODY_MAX_BYTES: usize = 2 * narad_wire::limits::BATCH_MAX_BYTES;
 

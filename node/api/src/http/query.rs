@@ -3,7 +3,7 @@
 
 use super::bodies::RequestBody;
 use super::go_leniency::is_ignored_by_go_narad;
-use super::limits::QUERY_PARAMETERS_MAX;
+use super::limits::{JSON_BODY_MAX_BYTES, KEY_BODY_MAX_BYTES, QUERY_PARAMETERS_MAX};
 use super::reply::{HandlerResult, Problem};
 use super::text_repair::replace_invalid_characters;
 use narad_core::defaults::VISIBILITY_MAX_MS;
@@ -171,9 +171,15 @@ impl RouteInputs {
         self.query.accepts("reason")
     }
 
-    /// A reason may be a whole traceback, and a worker may carry hundreds of acks.
-    pub(super) fn has_long_parameter(&self) -> bool {
-        self.accepts_nack_reason() || self.query.accepts("acks")
+    /// The size limit of a body of parameters, if one of them may be long. A reason may be a whole
+    /// traceback, a worker may carry hundreds of acks, and a key may be as long as a record.
+    pub(super) fn long_parameters_max_bytes(&self) -> Option<usize> {
+        if self.accepts_nack_reason() || self.query.accepts("acks") {
+            return Some(JSON_BODY_MAX_BYTES);
+        }
+        self.query
+            .accepts("key_encoding")
+            .then_some(KEY_BODY_MAX_BYTES)
     }
 
     /// Collects the parameters from the query and `body`, which is empty if the route has a body

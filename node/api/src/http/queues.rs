@@ -6,9 +6,11 @@ use super::query::may_be_empty;
 use super::records::query_values_as_bytes;
 use super::reply::{HandlerResult, Problem};
 use crate::api::purge::PurgeOutcome;
+use base64::prelude::{BASE64_STANDARD, Engine};
 use hyper::Method;
 use narad_core::ids::{Offset, PartitionIndex};
 use narad_text::json::keys::KeysJson;
+use narad_text::json::payload::Encoding;
 use narad_wire::error::{ErrorCode, Subcode, WireFault};
 use narad_wire::view::{
     CancelOutcome, ConsumersView, JobAction, KeyPurgeView, KeysView, PauseView, PurgeView,
@@ -57,8 +59,10 @@ pub(super) async fn purge(
 
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct PurgeKeyQuery {
-    /// The key whose jobs end.
+    /// The key whose jobs end. Send a long one in a JSON body, since a URL has at most 8 KiB.
     key: String,
+    /// `base64` if the key is written in that.
+    key_encoding: Option<Encoding>,
     /// `true`: only count the records that the purge would remove.
     #[serde(default)]
     dry_run: bool,
@@ -69,7 +73,12 @@ pub(super) async fn purge_key(
     query: PurgeKeyQuery,
     (): (),
 ) -> HandlerResult<Json<Purged>> {
-    let key = raw_bytes(call, "key", query.key);
+    let key = match query.key_encoding {
+        None => raw_bytes(call, "key", query.key),
+        Some(Encoding::Base64) => BASE64_STANDARD
+            .decode(query.key)
+            .map_err(|why| Problem::unparsable_request("the key", why))?,
+    };
     let api = call.caller_api_session().await?;
     let purged = api.purge_key(call.args[0], &key, query.dry_run).await?;
     purge_response(purged, query.dry_run)

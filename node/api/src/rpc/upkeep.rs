@@ -10,11 +10,9 @@ pub(super) async fn trim(
     params: node::TrimTopicParams,
     results: &mut node::TrimTopicResults,
 ) -> RpcResult {
-    let (records, bytes) = api
-        .delete_acked_records(params.get()?.get_name()?.to_str()?)
-        .await?;
-    results.get().set_records(records);
-    results.get().set_bytes(bytes);
+    let name = params.get()?.get_name()?.to_str()?;
+    let trimmed = api.delete_acked_records(name).await?;
+    narad_wire::write_fields!(results.get(), trimmed; records, bytes, kept[]);
     Ok(())
 }
 

@@ -163,8 +163,8 @@ serve_args! {
     /// Most catch-up passes of a move that fail to shrink its tail.
     #[arg(long, value_name = "N", value_parser = parse_integer::<u32>, help_heading = "Moves", env = "NARAD_PASSES_MAX")]
     passes_max: Option<u32>,
-    /// Moves in flight in the whole cluster. Unless this or one of the next two is set, eight
-    /// partitions below 1 MiB count as one.
+    /// Moves in flight in the whole cluster. Unless this or one of the next two is below its
+    /// default, eight partitions below 1 MiB count as one.
     #[arg(long, value_name = "N", value_parser = parse_integer::<usize>, help_heading = "Moves", env = "NARAD_MAX_IN_FLIGHT_MOVES")]
     max_in_flight_moves: Option<usize>,
     /// Moves in flight into one node.

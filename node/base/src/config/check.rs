@@ -345,6 +345,16 @@ fn moves(
     timings: &ClusterTimings,
     problems: &mut ConfigProblemCollector,
 ) -> PartitionMoveSettings {
+    let max_in_flight = args
+        .max_in_flight_moves
+        .unwrap_or(defaults::MAX_IN_FLIGHT_MOVES);
+    let max_in = args.max_moves_in.unwrap_or(defaults::MAX_MOVES_IN);
+    let max_out = args.max_moves_out.unwrap_or(defaults::MAX_MOVES_OUT);
+    // An operator who lowers a limit wants fewer moves at once, however small they are.
+    let is_lowered = max_in_flight < defaults::MAX_IN_FLIGHT_MOVES
+        || max_in < defaults::MAX_MOVES_IN
+        || max_out < defaults::MAX_MOVES_OUT;
+
     let settings = PartitionMoveSettings {
         freeze_ttl_ms: args
             .freeze_ttl_ms
@@ -356,19 +366,12 @@ fn moves(
             .lag_bound_max_bytes
             .unwrap_or(defaults::LAG_AT_FREEZE_MAX_BYTES),
         passes_max: args.passes_max.unwrap_or(defaults::STALLED_COPY_PASSES_MAX),
-        max_in_flight: args
-            .max_in_flight_moves
-            .unwrap_or(defaults::MAX_IN_FLIGHT_MOVES),
-        max_in: args.max_moves_in.unwrap_or(defaults::MAX_MOVES_IN),
-        max_out: args.max_moves_out.unwrap_or(defaults::MAX_MOVES_OUT),
-        // A limit that the operator has set counts every move, however small.
-        small_per_slot: match args
-            .max_in_flight_moves
-            .or(args.max_moves_in)
-            .or(args.max_moves_out)
-        {
-            Some(_) => 1,
-            None => defaults::SMALL_MOVES_PER_SLOT,
+        max_in_flight,
+        max_in,
+        max_out,
+        small_per_slot: match is_lowered {
+            true => 1,
+            false => defaults::SMALL_MOVES_PER_SLOT,
         },
         copy_path: copy_path(args, problems),
     };

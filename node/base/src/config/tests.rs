@@ -285,10 +285,7 @@ fn the_sample_file_names_every_knob_with_its_default_and_is_valid() {
     file.tls = None;
     file.access = None;
     file.bulk_tls = None;
-    let mut shown = Config::from_args_and_file(file).expect("the sample file is valid");
-    // A limit that is set counts partitions, as the sample says.
-    assert_eq!(shown.moves.small_per_slot, 1);
-    shown.moves.small_per_slot = narad_core::defaults::SMALL_MOVES_PER_SLOT;
+    let shown = Config::from_args_and_file(file).expect("the sample file is valid");
 
     let bare = ServeArgs {
         node_id: Some("n1".into()),
@@ -314,6 +311,20 @@ fn the_sample_file_names_every_knob_with_its_default_and_is_valid() {
         (shown.min_voters, shown.max_voters, shown.bulk),
         (plain.min_voters, plain.max_voters, plain.bulk)
     );
+}
+
+#[test]
+fn only_a_lowered_limit_counts_each_small_move_whole() {
+    let small_per_slot = |limit: &str| {
+        let config = Config::from_args_and_file(args(&with(&[limit]))).unwrap();
+        config.moves.small_per_slot
+    };
+
+    assert_eq!(small_per_slot("--max-moves-out=3"), 1);
+    assert_eq!(small_per_slot("--max-moves-in=3"), 1);
+    assert_eq!(small_per_slot("--max-in-flight-moves=7"), 1);
+    assert_eq!(small_per_slot("--max-moves-out=4"), 8);
+    assert_eq!(small_per_slot("--max-moves-out=5"), 8);
 }
 
 #[test]

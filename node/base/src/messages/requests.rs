@@ -10,6 +10,7 @@ use super::shard::{
     LeaseRequest, LocalPartitionCopyState, ReplayBatch, ReplayRange, SegmentDamageReport,
     SettleAction, ShardHealth, ShardHeartbeatSummary, TakeoverCost, TopicStats, WalSequencedBatch,
 };
+use super::trim::TrimOutcome;
 use crate::summaries::RecordSummaries;
 use narad_core::ids::{
     CopyId, Epoch, HandoffId, MoveId, NodeId, Offset, PartitionKey, TopicId, WalId,
@@ -121,8 +122,8 @@ pub enum ShardAdminRequest {
     Trim {
         /// The topic whose acked records are deleted.
         topic: TopicId,
-        /// The number of records and of bytes deleted.
-        answer: ReplySender<Result<(u64, u64), WireFault>>,
+        /// What was deleted, and why the rest stays.
+        answer: ReplySender<Result<TrimOutcome, WireFault>>,
     },
     /// Carry out an operator's command.
     Command {

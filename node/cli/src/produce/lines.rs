@@ -220,7 +220,7 @@ fn too_long(what: &str, bounds: BatchLimits) -> CliError {
         "too_large",
         format!("{what} has more than {record_max} bytes, the largest record{beside}"),
         if most {
-            "split it, or keep it elsewhere and send its name: no topic takes larger records"
+            narad_wire::error::LARGE_PAYLOAD_HINT
         } else {
             "split it, or raise the topic's limit: narad topic alter TOPIC --max-record-bytes, 1MiB at most"
         },

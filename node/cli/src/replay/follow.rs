@@ -4,7 +4,7 @@
 //! command, since a follower's notices may go unread for weeks.
 
 use super::printer::Printer;
-use super::{ReplayArgs, ReplayedTopic, Stop, begin, note_deleted};
+use super::{ReplayArgs, ReplayedTopic, Stop, note_deleted};
 use crate::error::{CliError, CliResult};
 use crate::terminal::pipe::reader_is_gone;
 use futures::future::{Either, select};
@@ -25,7 +25,6 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 struct Follower {
     partition: u32,
     replay: Replay<Tokio>,
-    named_offset: Option<u64>,
     has_begun: bool,
     /// Its latest call has failed, and the user was told.
     is_failing: bool,
@@ -48,7 +47,7 @@ impl Follower {
             let batch = self.replay.next().await;
             batch.map(|batch| batch.map_or(Step::End, Step::Records))
         } else {
-            let oldest = begin(&mut self.replay, self.partition, self.named_offset).await;
+            let oldest = self.replay.begin().await;
             oldest.map(|oldest| Step::Begun { oldest })
         };
         (self, result)
@@ -98,8 +97,7 @@ pub(super) async fn follow(
     let start = |partition, named_offset| {
         Follower::step(Follower {
             partition,
-            replay: topic.replay(args, partition).follow(),
-            named_offset,
+            replay: topic.replay(args, partition, named_offset).follow(),
             has_begun: false,
             is_failing: false,
         })

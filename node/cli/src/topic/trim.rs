@@ -23,6 +23,7 @@ pub(super) async fn run_topic_trim_command(session: &CliSession, name: &str) -> 
 
     let mut epochs = fetch_epochs().await?;
     let mut outcomes = Vec::new();
+    let mut kept = Vec::new();
     for _ in 0..TRIM_ROUNDS_MAX {
         let nodes = session.locate(name).await?.nodes;
         let calls = nodes.into_iter().map(async |node| {
@@ -36,9 +37,14 @@ pub(super) async fn run_topic_trim_command(session: &CliSession, name: &str) -> 
                 .map_err(|error| prefix_error_with_node(&node.id, error))
         });
 
-        // What earlier rounds have deleted still counts, but only the last round's errors do.
+        // What earlier rounds have deleted still counts, but only the last round's errors and
+        // obstacles do.
+        let round = join_all(calls).await;
+        let answers = round.iter().flatten();
+        kept = answers.flat_map(|trimmed| trimmed.kept.clone()).collect();
         outcomes.retain(Result::is_ok);
-        outcomes.extend(join_all(calls).await);
+        outcomes.extend(round);
+
         // A new epoch shows that a partition has moved meanwhile, and may have been missed.
         match fetch_epochs().await {
             Ok(new_epochs) if new_epochs != epochs => epochs = new_epochs,
@@ -48,24 +54,24 @@ pub(super) async fn run_topic_trim_command(session: &CliSession, name: &str) -> 
 
     let mut records = 0_u64;
     let mut bytes = 0_u64;
-    for (deleted_records, deleted_bytes) in outcomes.iter().flatten() {
-        records += deleted_records;
-        bytes += deleted_bytes;
+    for trimmed in outcomes.iter().flatten() {
+        records += trimmed.records;
+        bytes += trimmed.bytes;
     }
-    let text = format!(
-        "{} deleted ({}); a segment stays while a consumer or child lacks one of its records, its dedup ids count, or a move or a backup needs it",
-        count_with_noun(
-            units::format_count(records),
-            "acknowledged record is",
-            "acknowledged records are"
-        ),
-        units::format_size(bytes)
+
+    let deleted = count_with_noun(
+        units::format_count(records),
+        "acknowledged record is",
+        "acknowledged records are",
     );
+    let mut lines = vec![format!("{deleted} deleted ({})", units::format_size(bytes))];
+    lines.extend(kept.iter().cloned());
+    let text = lines.join("\n");
 
     if outcomes.iter().any(Result::is_ok) {
         print_result(
             session.json,
-            &json!({ "records": records, "bytes": bytes }),
+            &json!({ "records": records, "bytes": bytes, "kept": kept }),
             text,
         )?;
     }

@@ -50,8 +50,9 @@ operations! {
     Greet: RequiredPermission::Nothing, [
         "info", "login", "GET /healthz", "GET /readyz", "GET /metrics", "GET /v1/openapi.json",
         "GET /", "GET /page.js", "GET /page.css",
-        "GET /cards.js", "GET /figures.js", "GET /jobs.js", "GET /orders.js", "GET /overview.js",
-        "GET /parts.js", "GET /redrive.js", "GET /schedules.js", "GET /topic.js",
+        "GET /address.js", "GET /cards.js", "GET /figures.js", "GET /jobs.js", "GET /moves.js",
+        "GET /orders.js", "GET /overview.js", "GET /parts.js", "GET /redrive.js",
+        "GET /schedules.js", "GET /tail.js", "GET /text.js", "GET /topic.js",
     ];
     /// Reads topics, members, moves and plans; never records.
     Look: RequiredPermission::Login, [

@@ -390,6 +390,12 @@ impl Partition {
         first.map(|run| run.from)
     }
 
+    /// How much longer the ids of records that were stored by this time keep their segment.
+    pub(crate) fn dedup_window_left_ms(&self, stored_at: WallMs) -> u64 {
+        let left_ms = stored_at.0.saturating_sub(self.window_start().0);
+        left_ms.min(self.window_ms() + EXPIRY_GRACE_MS)
+    }
+
     /// How far acked records below `end` are worth deleting now. That reaches into the dedup window
     /// only when it is time to seal the active segment.
     pub(crate) fn limit_deletion_by_dedup(&self, end: Offset) -> Offset {

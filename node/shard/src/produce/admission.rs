@@ -6,11 +6,12 @@ use super::request::{ParsedProduceRequest, ProduceCallOptions, ProduceRecords};
 use super::{extras, timestamps};
 use crate::Shard;
 use narad_base::faults::{self, Quantity};
+use narad_core::defaults::RECORD_MAX_BYTES;
 use narad_core::ids::{PartitionIndex, WallMs};
 use narad_core::leases::ClockSnapshot;
 use narad_core::meta::{MetaState, Topic};
 use narad_storage::{Batch, Record};
-use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::error::{ErrorCode, LARGE_PAYLOAD_HINT, WireFault};
 use std::rc::Rc;
 
 /// Refuses a produce to a partition that does not exist, or by a client to a delayed child topic.
@@ -60,8 +61,13 @@ pub fn check_record_size(topic: &Topic, key: Option<&[u8]>, value: &[u8]) -> Res
         return Ok(());
     }
 
-    let hint = "split it, or keep it elsewhere and send its name; narad topic alter \
-                --max-record-bytes raises a topic's limit, up to 1MiB";
+    let hint = match size_bytes > RECORD_MAX_BYTES as usize {
+        true => LARGE_PAYLOAD_HINT,
+        false => {
+            "split it, or keep it elsewhere and send its name; narad topic alter \
+             --max-record-bytes raises a topic's limit, up to 1MiB"
+        }
+    };
     Err(faults::too_large(Quantity::Of("bytes", "record"), size_bytes, limit_bytes).hint(hint))
 }
 

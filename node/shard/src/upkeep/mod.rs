@@ -23,6 +23,7 @@ pub(super) mod scrub;
 pub(super) mod standby_logs;
 pub(super) mod timers;
 pub(super) mod trim;
+mod trim_obstacles;
 
 use crate::Shard;
 use crate::partition_queue::PartitionQueue;

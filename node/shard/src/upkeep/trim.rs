@@ -4,6 +4,7 @@
 //! stored before a read barrier, and the children and settings that allow it were read after that
 //! barrier.
 
+use super::trim_obstacles;
 use crate::limits::{CONCURRENT_LOG_TRIMS_MAX, DELETE_ACKED_TICK_MS};
 use crate::partition::Partition;
 use crate::{Shard, sleep_ms};
@@ -12,6 +13,7 @@ use narad_base::clock::mono_ms;
 use narad_base::failpoint::sweep_speedup;
 use narad_base::faults;
 use narad_base::lookup::{read_barrier_before_delete, read_barrier_with_timeout};
+use narad_base::messages::trim::TrimOutcome;
 use narad_base::task;
 use narad_core::ids::{CopyId, MonoMs, Offset, TopicId};
 use narad_core::meta::{Topic, TopicKind};
@@ -85,8 +87,8 @@ impl Partition {
 }
 
 impl Shard {
-    /// Deletes a topic's acked records, and returns how many records and bytes were deleted.
-    pub async fn delete_acked_records(&self, topic: TopicId) -> Result<(u64, u64), WireFault> {
+    /// Deletes a topic's acked records, as far as nothing needs them.
+    pub async fn delete_acked_records(&self, topic: TopicId) -> Result<TrimOutcome, WireFault> {
         let partitions = self.open_partitions_of_topic(topic);
         // Read the logs' end offsets before the Raft read barrier: a child topic attached after the
         // barrier may need the records stored from now on.
@@ -96,8 +98,7 @@ impl Shard {
             .collect();
         let barrier = read_barrier_before_delete(&self.ctx).await?;
 
-        let mut total_records = 0;
-        let mut total_bytes = 0;
+        let mut outcome = TrimOutcome::default();
         for (partition, hwm) in partitions
             .iter()
             .zip(ends)
@@ -122,11 +123,12 @@ impl Shard {
                 .iter()
                 .filter(|segment| segment.end <= partition.log.start());
             let bytes: u64 = deleted_segments.map(|segment| segment.durable_len).sum();
-            total_records += records;
-            total_bytes += bytes;
+            outcome.records += records;
+            outcome.bytes += bytes;
+            outcome.kept.extend(trim_obstacles::find(partition, topic));
         }
 
-        Ok((total_records, total_bytes))
+        Ok(outcome)
     }
 }
 

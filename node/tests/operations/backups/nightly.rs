@@ -42,6 +42,7 @@ fn a_queue_is_released_once_it_is_copied_and_all_else_when_the_command_is_killed
     });
     let trim = || json(&server, &words("topic trim t"))["records"].take();
     assert_eq!(trim(), 0);
+    says(&run(&server, "topic trim t"), &["until the running backup"]);
 
     command.kill().unwrap();
     command.wait().unwrap();

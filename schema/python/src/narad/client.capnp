@@ -193,8 +193,9 @@ interface Node {
   # Replaces the password or token, and ends the logins made with it.
   deleteUser @34 (name :Text) -> (error :Common.Error);
 
-  trimTopic @35 (name :Text) -> (records :UInt64, bytes :UInt64, error :Common.Error);
+  trimTopic @35 (name :Text) -> (records :UInt64, bytes :UInt64, error :Common.Error, kept :List(Text));
   # Deletes the segments of this very node's partitions that are wholly acked, and that every child has.
+  # kept: for people, why records stay and until when, in the few partitions that keep the most acked ones.
 
   report @36 () -> (json :Text, error :Common.Error);
   # This very node's settings, machine, metrics and latest log lines, for a bug report.
@@ -731,6 +732,7 @@ struct Move {
                            # 0: it is not ready yet, or could not read them.
   rereadBytes @26 :UInt64; # of the records that the new owner has read from its disk for those ids and keys
   waitsFor @27 :Text;      # "topic/partition" of the move that has precedence at the target, while this one waits for it
+  endedAtMs @28 :UInt64;   # since 1970, by the target's clock; 0 while it runs, and from a target of 0.21.0
 }
 
 struct CopyTimes {

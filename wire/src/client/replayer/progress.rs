@@ -13,6 +13,8 @@ pub(super) struct Progress {
     pub(super) partition: PartitionIndex,
     pub(super) from_time: WallMs,
     pub(super) follows: bool,
+    /// Offset 0 is meant as it is, and does not stand for the oldest record.
+    pub(super) is_exact: bool,
     position: Offset,
     to: Offset,
     /// Where the log ended at the latest answer; `None` before the first.
@@ -30,6 +32,7 @@ impl Progress {
             partition,
             from_time: WallMs(0),
             follows: false,
+            is_exact: false,
             position: from,
             to: to.unwrap_or(Offset(u64::MAX)),
             log_end: None,
@@ -77,7 +80,7 @@ impl Progress {
         let asked = self.position;
         let is_first = self.log_end.is_none();
 
-        let means_oldest = is_first && asked == Offset(0);
+        let means_oldest = is_first && asked == Offset(0) && !self.is_exact;
         if asked < batch.start && asked < self.to && !means_oldest {
             self.position = batch.start;
             let last = batch.start.min(self.to).0 - 1;

@@ -364,7 +364,8 @@ class BaseClient:
         channel = channel or self._current_state().channel
         # Sending an oversized record might end the connection. Such a record always comes alone.
         if len(items) == 1 and size_bytes(items) > CALL_MAX_BYTES:
-            return [NaradError("tooLarge", "the record is larger than a call may be", "split it")]
+            hint = 'keep it elsewhere and send its name, as "Large payloads" in records.md of the manual shows'
+            return [NaradError("tooLarge", "the record is larger than a call may be", hint)]
 
         results = await channel.attempt(
             lambda node: send(node, items), lambda answer: list(map(read, answer.results)), may_repeat=may_repeat
