@@ -1,15 +1,16 @@
 """Tabs of headless Chromium on the web page."""
 
 import os
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from playwright.sync_api import Browser, Locator, Page
+from playwright.sync_api import Browser, Locator, Page, Route
 
 from contract import CONTRACT
-from nodes import PATIENCE_S, ROOT, Node
+from nodes import PATIENCE_S, ROOT, Node, until
 
 SOURCE = ROOT / "node/api/src/http/page"
 FROM_SOURCE = bool(os.environ.get("NARAD_PAGE_SOURCE"))
@@ -64,3 +65,29 @@ def press(page: Page, name: str) -> None:
 def answer(page: Page, verb: str) -> None:
     """Presses a button of the confirmation."""
     page.locator("#ask").get_by_role("button", name=verb, exact=True).click()
+
+
+def search(page: Page, text: str) -> None:
+    page.get_by_label("Text to search for").fill(text)
+    page.keyboard.press("Enter")
+
+
+def values(page: Page) -> Locator:
+    return page.locator("article > pre")
+
+
+class HeldCalls:
+    """Keeps the page's calls back until the test lets them go."""
+
+    def __init__(self, page: Page, pattern: re.Pattern[str]) -> None:
+        self.page = page
+        self.waiting: list[Route] = []
+        self.is_holding = True
+        page.route(pattern, lambda route: self.waiting.append(route) if self.is_holding else route.continue_())
+
+    def take(self) -> Route:
+        # Playwright hears of calls only while it is asked something.
+        until(lambda: self.page.title() and self.waiting)
+        [only] = self.waiting
+        self.waiting.clear()
+        return only

@@ -114,7 +114,7 @@ def test_last_stored_records_stay_text_and_are_not_taken(browser: Browser, node:
         for key in "Tab", "Tab", "Enter":
             page.keyboard.press(key)
         page.get_by_role("button", name="Last stored").press("Enter")
-        expect(page.locator("#records pre")).to_have_text([MARKUP, "/wA=", "x" * 2_000 + "…"])
+        expect(page.locator("#records pre")).to_have_text([MARKUP, "/wA=", *["x" * 2_000 + "…"] * 6])
         expect(page.locator("#records code")).to_have_text(MARKUP)
         expect(page.locator("img, b")).to_have_count(0)
         look(page, "records")

@@ -66,7 +66,7 @@ def test_the_last_stored_records_have_their_actions(browser: Browser, node: Node
         press(page, "Last stored")
         expect(page.locator("#records pre")).to_have_text(["ready", "done", "retry", "held"])
         for card, actions in enumerate((["Discard"], [], ["Give back", "Discard"], ["Give back", "Discard"])):
-            expect(page.locator("article").nth(card).get_by_role("button")).to_have_text(actions)
+            expect(page.locator("article").nth(card).locator(".buttons button")).to_have_text(actions)
 
 
 def test_who_holds_what_and_orders_about_a_record(browser: Browser, node: Node, name: str, dead: str) -> None:

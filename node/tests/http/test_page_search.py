@@ -4,12 +4,12 @@ import json
 import re
 
 import pytest
-from playwright.sync_api import Browser, Locator, Page, Route, expect
+from playwright.sync_api import Browser, Page, Route, expect
 
 from contract import lines
 from letters import jobs, reject, source
 from nodes import Node, until
-from pages import MARKUP, answer, look, press, tab
+from pages import MARKUP, HeldCalls, answer, look, press, search, tab, values
 
 TRACE = f'Traceback (most recent call last):\n  File "bill.py", line 7, in <module>\nValueError: {MARKUP}'
 SEARCHES = re.compile(r"/jobs\?.*search=")
@@ -25,34 +25,8 @@ def dead(node: Node, name: str) -> str:
     return node.create(f"{name}-dead")
 
 
-def search(page: Page, text: str) -> None:
-    page.get_by_label("Text to search for").fill(text)
-    page.keyboard.press("Enter")
-
-
-def values(page: Page) -> Locator:
-    return page.locator("article > pre")
-
-
 def await_refresh(page: Page) -> None:
     expect(page.locator("#updated")).not_to_have_text(page.locator("#updated").inner_text())
-
-
-class HeldCalls:
-    """Keeps the page's calls back until the test lets them go."""
-
-    def __init__(self, page: Page, pattern: re.Pattern[str]) -> None:
-        self.page = page
-        self.waiting: list[Route] = []
-        self.is_holding = True
-        page.route(pattern, lambda route: self.waiting.append(route) if self.is_holding else route.continue_())
-
-    def take(self) -> Route:
-        # Playwright hears of calls only while it is asked something.
-        until(lambda: self.page.title() and self.waiting)
-        [only] = self.waiting
-        self.waiting.clear()
-        return only
 
 
 def test_one_of_many_dead_jobs_is_found_and_sent_back(browser: Browser, node: Node, name: str) -> None:
@@ -156,7 +130,7 @@ def test_matches_of_all_states_have_their_actions(browser: Browser, node: Node, 
         page.goto(f"/#/{name}")
         search(page, "ada")
         expect(values(page)).to_have_text(["ada held", "ada retry", "ada ready"])
-        expect(page.locator("article button")).to_have_text(["Give back", "Discard"] * 2 + ["Discard"])
+        expect(page.locator("article .buttons button")).to_have_text(["Give back", "Discard"] * 2 + ["Discard"])
 
         # The detail stays open while its job is read again, and moves in the list.
         page.get_by_text("Detail", exact=True).click()
@@ -164,7 +138,7 @@ def test_matches_of_all_states_have_their_actions(browser: Browser, node: Node, 
         expect(values(page)).to_have_text(["ada ready", "ada retry", "ada held"])
         press(page, "Give back record 0 ")
         answer(page, "Give back")
-        expect(page.locator("article").last.get_by_role("button")).to_have_text(["Discard"])
+        expect(page.locator("article").last.locator(".buttons button")).to_have_text(["Discard"])
         assert page.locator(".detail").inner_text() == TRACE
 
         press(page, "Delayed")

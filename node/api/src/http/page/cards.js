@@ -1,14 +1,15 @@
 // The card of one record: its state, why it failed, its content and its actions.
 
 import { RECORD_ORDERS } from "./orders.js";
-import { code, count, counted, duration, element, note, pairs, present, small } from "./parts.js";
+import { $, ask, count, counted, duration, element, note, pairs, present, small } from "./parts.js";
+import { excerpt, keyText, wholeText } from "./text.js";
 
 // A record of 1 MiB would bury the others.
 const TEXT_MAX_CHARS = 2_000;
 const HEADER_MAX_CHARS = 600;
 
-const cut = (text, most = TEXT_MAX_CHARS) => (text.length > most ? `${text.slice(0, most)}…` : text);
-const headerText = (value) => cut(value.base64 == null ? value : `${value.base64} (binary, in base64)`, HEADER_MAX_CHARS);
+const headerValue = (value) => (value.base64 == null ? value : `${value.base64} (binary, in base64)`);
+const headerText = (value, searched) => excerpt(headerValue(value), HEADER_MAX_CHARS, searched);
 
 function standing({ state, headers, deliveries, consumer, user, address, at_ms: atMs, held_ms: heldMs, due_in_ms: dueInMs }) {
   const holder = [consumer ? element("bdi", {}, consumer) : "a consumer without a name", (user || address) && ` (${present([user, address]).join(" at ")})`];
@@ -29,7 +30,7 @@ function deadLetterHeaders(headers) {
   const [topic, reason, deliveries, atMs] = ["topic", "reason", "deliveries", "dead_at_ms"].map((name) => headers[`narad.${name}`]);
   if (!topic) return null;
   return note([
-    `Left ${headerText(topic)}`,
+    ["Left ", headerText(topic)],
     deliveries && ` after ${counted(Number(deliveries), "delivery", "deliveries")}`,
     atMs && ` on ${new Date(Number(atMs)).toLocaleString()}`,
     reason ? [": ", element("bdi", { class: "reason" }, headerText(reason))] : ". No reason was given.",
@@ -59,8 +60,29 @@ function orderButtons({ state, partition, offset, deliveries }, { settings, dead
   }, RECORD_ORDERS[order][0]));
 }
 
+const openButton = ({ partition, offset }) => element("button", {
+  id: `whole-${partition}-${offset}`, class: "link", "aria-label": `Open record ${offset} of partition ${partition}`,
+  "data-order": "open", "data-partition": partition, "data-offset": offset,
+}, "Open");
+
+// A card cuts what is long. This shows it whole, to be read and copied.
+export function openRecord(name, record, searched) {
+  const { partition, offset, key, payload, headers = {} } = record;
+  const inBase64 = (encoding) => (encoding ? ", in base64" : "");
+  const headerLines = Object.entries(headers).map(([header, value]) => `${header}=${headerValue(value)}`);
+  ask({
+    title: `Record ${offset} of ${name}/${partition}`,
+    body: [
+      wholeText(`Value${inBase64(record.payload_encoding)}`, payload, searched),
+      key && wholeText(`Key${inBase64(record.key_encoding)}`, key, searched),
+      headerLines.length && wholeText("Headers", headerLines.join("\n"), searched),
+    ],
+  });
+  $("ask-body").querySelector("mark")?.scrollIntoView({ block: "center" });
+}
+
 // `openDetails` has the ids of the details that the user has unfolded.
-export function recordCard(record, topic, openDetails) {
+export function recordCard(record, topic, openDetails, searched) {
   const { partition, offset, key, payload, state, headers = {} } = record;
   const otherHeaders = Object.entries(headers).filter(([name]) => name !== "narad.detail");
   return element("article", {},
@@ -71,7 +93,8 @@ export function recordCard(record, topic, openDetails) {
           record.payload_encoding && " · binary, in base64",
           !payload && " · empty",
           payload.length > TEXT_MAX_CHARS && ` · cut from ${count(payload.length)} characters`,
-          key && [record.key_encoding ? " · key in base64 " : " · key ", code(cut(key))],
+          [" · ", openButton(record)],
+          key && [" · key ", keyText(record)],
         ]),
         deadLetterHeaders(headers),
         lastFailure(record),
@@ -79,6 +102,6 @@ export function recordCard(record, topic, openDetails) {
         record.redriveFailure && note(`Its redrive is not confirmed. ${record.redriveFailure}`, "bad")),
       state && element("div", { class: "buttons" }, orderButtons(record, topic))),
     details(record, openDetails),
-    payload && element("pre", {}, cut(payload)),
-    record.headers && pairs(otherHeaders.map(([name, value]) => [name, headerText(value)])));
+    payload && element("pre", {}, excerpt(payload, TEXT_MAX_CHARS, searched)),
+    record.headers && pairs(otherHeaders.map(([name, value]) => [name, headerText(value, searched)])));
 }

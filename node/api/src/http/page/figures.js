@@ -26,7 +26,7 @@ const BLOCKS = {
   clock: "since the owner doubts its clock",
 };
 
-const isUnavailable = (partition) => !partition.known || partition.failure;
+export const isUnavailable = (partition) => !partition.known || partition.failure;
 const settled = (partition) => partition.frontier + partition.acked_ahead;
 export const unfinished = (partition) => Math.max(0, partition.hwm - settled(partition));
 

@@ -1,6 +1,6 @@
 // Reads a topic's records from the node, without taking a lease. It shows nothing.
 
-import { getJson, lines, topicPath } from "./parts.js";
+import { getJson, topicPath } from "./parts.js";
 
 export const RECORDS_MAX = 20;
 // The node's lists of jobs, with the states that each holds. It lists ready, blocked and spent records together.
@@ -21,7 +21,7 @@ export async function jobs(name, list, query) {
 }
 
 // The unfinished ones of at most RECORDS_MAX offsets.
-async function jobsBetween(name, partition, first, last) {
+export async function jobsBetween(name, partition, first, last) {
   const pages = [];
   for (const list of Object.keys(LISTS)) {
     let token = `${partition}:${first}`;
@@ -36,37 +36,8 @@ async function jobsBetween(name, partition, first, last) {
 
 export async function oneJob(name, { partition, offset }) {
   const { records, unreached } = await jobsBetween(name, partition, Number(offset), Number(offset));
-  return { records: records.slice(-1), unreached, none: `Record ${offset} of partition ${partition} is not among the unfinished ones now.` };
+  const verdict = unreached.length ? "cannot be read now" : "is not among the unfinished ones now";
+  return { records: records.slice(-1), unreached, none: `Record ${offset} of partition ${partition} ${verdict}.` };
 }
 
 export const isAt = ({ partition, offset }) => (job) => job.partition === Number(partition) && job.offset === Number(offset);
-
-// An answer ends at 4 MiB, so large records take another try nearer the end.
-async function tailOf(name, { index, start, hwm }) {
-  let records = [];
-  for (const most of [RECORDS_MAX, 3]) {
-    records = await lines("GET", `${topicPath(name)}/records?partition=${index}&offset=${Math.max(start, hwm - most)}&max=${most}`);
-    if (records.at(-1)?.offset >= hwm - 1) break;
-  }
-  return records;
-}
-
-export async function tail(name, partitions, isOutdated) {
-  let records = [];
-  for (const partition of partitions.filter((one) => one.hwm > one.start && !one.failure)) {
-    if (isOutdated()) break;
-    records.push(...await tailOf(name, partition));
-    records = records.sort((a, b) => b.timestamp_ms - a.timestamp_ms || b.offset - a.offset).slice(0, RECORDS_MAX);
-  }
-
-  // The log does not say which records are unfinished, and only those have actions.
-  let remark = "Finished records have no actions.";
-  for (const { index, frontier } of partitions) {
-    const offsets = records.filter((one) => one.partition === index && one.offset >= frontier).map((one) => one.offset);
-    if (!offsets.length || isOutdated()) continue;
-    const found = await jobsBetween(name, index, Math.min(...offsets), Math.max(...offsets)).catch(() => null);
-    if (!found || found.unreached.length) remark = "The states of some could not be read, so they have no actions.";
-    records = records.map((record) => found?.records.findLast(isAt(record)) ?? record);
-  }
-  return { records, unreached: [], remark, none: "No records to show." };
-}

@@ -1,9 +1,12 @@
 // The commands that the page gives, each behind a confirmation.
 
 import { skipRates } from "./figures.js";
-import { ask, askAfter, counted, element, field, json, keyText, lines, note, request, topicPath, unreachedNotes } from "./parts.js";
+import { ask, askAfter, counted, element, field, json, lines, note, request, topicPath, unreachedNotes } from "./parts.js";
+import { keyText } from "./text.js";
 
 const MIB = 1024 ** 2;
+// Keys that are cut alike in their list can be told apart before a purge.
+const PURGED_KEY_MAX_CHARS = 4_000;
 const input = (tag, attributes) => element(tag, { autocapitalize: "off", autocomplete: "off", spellcheck: false, ...attributes });
 
 function parseHeaders(text) {
@@ -42,8 +45,9 @@ export function askProduce({ name, children, settings }) {
   });
 }
 
-async function purgeQuestion({ id, name, children }, dryRunPath, path, subject) {
-  const { records, unreached } = await json("POST", `${topicPath(name)}/${dryRunPath}`);
+async function purgeQuestion({ id, name, children }, route, parameters, subject) {
+  const path = `${topicPath(name)}/${route}`;
+  const { records, unreached } = await json("POST", `${path}?dry_run=true`, parameters);
   return {
     verb: "Purge",
     isGrave: true,
@@ -56,21 +60,22 @@ async function purgeQuestion({ id, name, children }, dryRunPath, path, subject) 
     ],
     act: async () => {
       await checkSameTopic(name, id);
-      const purged = await json("POST", `${topicPath(name)}/${path}`).finally(() => skipRates(id));
+      const purged = await json("POST", path, parameters).finally(() => skipRates(id));
       return note(`Purged ${counted(purged.records, "record")}.`, "good");
     },
   };
 }
 
-export const askPurge = (topic) => askAfter(`Purge ${topic.name}?`, () => purgeQuestion(topic, "purge?dry_run=true", "purge"));
+export const askPurge = (topic) => askAfter(`Purge ${topic.name}?`, () => purgeQuestion(topic, "purge"));
 
-const escapedByte = (char) => `%${char.charCodeAt(0).toString(16).padStart(2, "0")}`;
-const escapedKey = ({ key, key_encoding: encoding }) => (encoding ? [...atob(key)].map(escapedByte).join("") : encodeURIComponent(key));
+// JSON would take six bytes for a control character, which could exceed the limit of a body.
+const base64 = (text) => btoa(Array.from(new TextEncoder().encode(text), (byte) => String.fromCharCode(byte)).join(""));
 
+// The key goes in the body, since a long one does not fit into a URL.
 export function askPurgeKey(topic, row) {
-  const path = `purge-key?key=${escapedKey(row)}`;
-  const subject = note(["Only records with this key, in all partitions: ", keyText(row)], "");
-  askAfter(`Purge one key of ${topic.name}?`, () => purgeQuestion(topic, `${path}&dry_run=true`, path, subject));
+  const parameters = { key: row.key_encoding ? row.key : base64(row.key), key_encoding: "base64" };
+  const subject = note(["Only records with this key, in all partitions: ", keyText(row, PURGED_KEY_MAX_CHARS)], "");
+  askAfter(`Purge one key of ${topic.name}?`, () => purgeQuestion(topic, "purge-key", parameters, subject));
 }
 
 export function askPause({ name, settings: { paused } }) {

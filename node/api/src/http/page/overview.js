@@ -1,9 +1,14 @@
 // What a topic's dialog says above its records: marks, notices, settings, partitions, consumers and keys.
 
-import { pinnedText, pinning, stateCells, states } from "./figures.js";
-import { UNKNOWN, badge, count, counted, duration, element, keyText, note, present, size, small, table, unreachedNotes } from "./parts.js";
+import { STATE_HEADS, isUnavailable, pinnedText, pinning, stateCells, states, unfinished } from "./figures.js";
+import {
+  UNKNOWN, badge, count, counted, duration, element, exactDuration, exactSize, listed, note, present, size, small, table, unreachedNotes,
+} from "./parts.js";
+import { keyText } from "./text.js";
 
 const PINNING_MAX = 3;
+// Rows of the table of partitions, which each refresh draws.
+const PARTITIONS_MAX = 100;
 
 export const marks = ({ settings, dead_letter_sources: sources, at_quota: isAtQuota }) => present([
   settings.paused && badge("paused", "warn"),
@@ -21,7 +26,9 @@ const finder = (id, text, partition, offset) =>
 
 export function notices(topic) {
   const { settings, dead_letter_sources: sources, children } = topic;
+  const unavailable = topic.partitions.filter(isUnavailable).map((one) => one.index);
   return [
+    unavailable.length && note(`Unavailable: ${listed("partition", unavailable)}, of ${count(topic.partitions.length)}. The figures count only the others.`, "bad"),
     settings.paused && note("It is paused: consumers get no records. Produce and acks go on.", "warn"),
     topic.retry && note([`${counted(topic.retry, "record is", "records are")} delayed for a retry. `,
       element("button", { id: "why-delayed", class: "link", "data-order": "why-delayed" }, "Show why")], "bad"),
@@ -49,15 +56,24 @@ export function setting([name, value]) {
   if (typeof value === "boolean") return [flag, value ? "yes" : "no"];
   if (!value) return [flag, "none"];
   if (typeof value === "string") return [flag, value];
-  return [flag, (name.endsWith("_ms") ? duration : name.endsWith("_bytes") ? size : count)(value)];
+  return [flag, (name.endsWith("_ms") ? exactDuration : name.endsWith("_bytes") ? exactSize : count)(value)];
 }
 
-export function partitionRow(one) {
+function partitionRow(one) {
   return [
     [`Partition ${one.index}`, small(one.failure || (!one.known && "its owner does not answer"), "bad")],
     one.target ? `${one.owner} → ${one.target}` : one.owner,
     ...stateCells(states([one])),
     ...[count(one.hwm), size(one.bytes)].map((figure) => (one.known ? figure : UNKNOWN)),
+  ];
+}
+
+export function partitionsReport(partitions) {
+  const urgentFirst = (a, b) => Boolean(isUnavailable(b)) - Boolean(isUnavailable(a)) || unfinished(b) - unfinished(a);
+  const shown = partitions.toSorted(urgentFirst).slice(0, PARTITIONS_MAX).sort((a, b) => a.index - b.index);
+  return [
+    shown.length && table(["Partition", "Owner", ...STATE_HEADS, ">Next offset", ">Size"], shown.map(partitionRow)),
+    shown.length < partitions.length && note(`${count(shown.length)} of ${count(partitions.length)} partitions: the unavailable ones, and then those with the most unfinished records.`),
   ];
 }
 

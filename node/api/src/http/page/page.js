@@ -1,12 +1,16 @@
 // The web page's overview of nodes, moves and topics, and its refreshes.
 
+import { address, keepInAddress, noteArrival, pageOf, pageParameter } from "./address.js";
 import { ALL_TOPICS, STATE_HEADS, charts, pinnedText, pinning, sample, sampleNothing, stateCells, states, statesText } from "./figures.js";
+import { showBanner, showMoves } from "./moves.js";
 import { askRebalancing, askThrottle } from "./orders.js";
 import { marks } from "./overview.js";
 import {
-  $, UNKNOWN, atLeast, badge, count, counted, duration, element, enable, gauge, getJson, note, present, show, size, small, sum, table, topicPath,
+  $, UNKNOWN, atLeast, badge, changeView, count, counted, duration, element, enable, exactDuration, gauge, getJson, lowerBound, note, present,
+  show, size, small, sum, table, topicPath,
 } from "./parts.js";
-import { followAddress, openedName, showTopic } from "./topic.js";
+import { showFollowed } from "./redrive.js";
+import { openTopic, openedName, showTopic } from "./topic.js";
 
 const REFRESH_MS = 2_000;
 // After a slow refresh the page rests this many times as long, so that it never keeps a node busy.
@@ -16,17 +20,12 @@ const REST_MAX_MS = 15_000;
 const MEMBERS_LATE_MS = 8_000;
 // Rows of a table. Ages and consumers are asked for the topics in these rows only.
 const ROWS_MAX = 25;
-const FINISHED_MAX = 5;
-// Moves that the banner names. It must leave room for the page on a phone.
-const BANNER_MOVES_MAX = 2;
 // An age costs a disk read in each partition.
 const AGE_KEPT_MS = 10_000;
-// A move that has spent so long on something other than copying says so.
-const STALL_MIN_MS = 10_000;
 
 const state = {
   cluster: null, moves: null, topics: null,
-  isBalancingPaused: null, throttle: null, askingPlanner: false,
+  isBalancingPaused: null, throttle: null, askingPlanner: false, wantsAllMoves: false,
   page: 0, shown: [], ages: new Map(), askingAges: false, unattended: new Set(), withoutGrant: new Set(),
   paused: false, denied: false, refreshing: false, isOutdated: false, timer: 0,
 };
@@ -120,74 +119,15 @@ function showNodes() {
     note("Jobs/s and Written are means of about five minutes."));
 }
 
-function bottleneckCell({ bottleneck, copy_times: times }) {
-  if (!bottleneck) return UNKNOWN;
-  const words = (name) => name.replace(/_us$/, "").replaceAll("_", " ");
-  const parts = Object.entries(times ?? {}).filter(([, us]) => us >= 1_000).sort(([, a], [, b]) => b - a);
-  return [words(bottleneck), small(parts.map(([name, us]) => `${words(name)} ${duration(us / 1_000)}`).join(", "))];
-}
+function showAllMoves() {
+  if (!state.moves) return;
+  const { moves } = state.moves;
+  const silent = state.cluster?.members.filter(isDown) ?? [];
+  showMoves(state.moves, silent.map((node) => node.id), state.wantsAllMoves);
 
-// The speed and the bottleneck describe only the copying, so a move that was stuck would look healthy once it has ended.
-function stallNote({ outcome, elapsed_ms: elapsedMs, copy_times: times }) {
-  if (!outcome || !times) return null;
-  const stalledMs = elapsedMs - sum(Object.values(times), (us) => us / 1_000);
-  return stalledMs >= Math.max(STALL_MIN_MS, elapsedMs / 2) && small(`${duration(stalledMs)} without copying`, "warn");
-}
-
-function moveRow(move) {
-  const { bytes_done: done, outcome } = move;
-  const total = done + move.bytes_left;
-  const freezeUs = move.freeze_us || move.frozen_for_us;
-  return [
-    [`${move.topic}/${move.partition}`, small(`${move.source} → ${move.target}`)],
-    [
-      outcome === "flipped" ? badge("done", "good") : badge((outcome || move.phase).replaceAll("_", " "), "warn"),
-      move.waits_for && small(`for ${move.waits_for}, which goes first`),
-      small(move.last_error, "bad"),
-      small(move.damage, "bad"),
-    ],
-    outcome ? size(done) : move.percent == null ? UNKNOWN : [`${size(done)} of ${size(total)}`, gauge("Copied", done, total)],
-    move.bytes_per_s ? `${size(move.bytes_per_s)}/s` : UNKNOWN,
-    bottleneckCell(move),
-    [duration(move.elapsed_ms), move.eta_ms && small(`${duration(move.eta_ms)} left`), stallNote(move)],
-    [count(move.passes), move.passes && move.tails.length && small(`last tail ${size(move.tails.at(-1))}`)],
-    freezeUs ? [duration(freezeUs / 1_000), !outcome && !move.freeze_us && small("frozen now", "warn")] : UNKNOWN,
-    move.ready_us ? [duration(move.ready_us / 1_000), move.reread_bytes > 0 && small(`${size(move.reread_bytes)} read again`)] : UNKNOWN,
-  ];
-}
-
-function moveSentence({ topic, partition, source, target, percent, bytes_done: done, bytes_left: left, eta_ms: etaMs, last_error: error }) {
-  return note([
-    element("strong", {}, `${topic}/${partition} is ${error ? "held up on its way" : "moving"}`),
-    ` from ${source} to ${target}`,
-    percent != null && `: ${size(done)} of ${size(done + left)} copied`,
-    etaMs && `, ${duration(etaMs)} left`,
-    ".",
-    small(error, "bad"),
-  ], "");
-}
-
-function showBanner(id, moves) {
-  const more = moves.length - BANNER_MOVES_MAX;
-  const heldUpFirst = [...moves].sort((a, b) => !a.last_error - !b.last_error);
-  show(id, heldUpFirst.slice(0, BANNER_MOVES_MAX).map(moveSentence), more > 0 && note(`${counted(more, "more partition is", "more partitions are")} moving.`));
-}
-
-// A topic's dialog covers the page, so it has a banner of its own.
-function showBanners() {
-  const moves = state.moves?.moves ?? [];
   showBanner("moving", moves);
+  // A topic's dialog covers the page, so it has a banner of its own.
   showBanner("topic-moving", moves.filter((move) => move.topic === openedName()));
-}
-
-function showMoves() {
-  const { moves, finished } = state.moves;
-  showBanners();
-
-  const rows = [...moves.slice(0, ROWS_MAX), ...finished.slice(-FINISHED_MAX).reverse()].map(moveRow);
-  show("moves",
-    note(moves.length ? `${count(moves.length)} running` : "No partition is moving."),
-    rows.length && table(["Partition", "Phase", "Copied", ">Speed", "Bottleneck", ">Time", ">Passes", ">Freeze", ">Ready after"], rows));
 }
 
 // These need a leader, so the refresh does not wait for them, and their failure is shown only here.
@@ -225,7 +165,7 @@ function topicRow(topic) {
       pinning(topic).slice(0, 1).map((one) => small(pinnedText(one), "warn")),
       topic.attached && small([
         `fed by ${topic.parent}`,
-        delayMs && ` after ${duration(delayMs)}`,
+        delayMs && ` after ${exactDuration(delayMs)}`,
         topic.delayedInParent && `; ${count(topic.delayedInParent)} delayed there`,
       ]),
       mayLackConsumers(topic) && state.unattended.has(topic.id) && small("no consumers", "warn"),
@@ -233,12 +173,12 @@ function topicRow(topic) {
       unavailable && small(`${unavailable} of ${counted(topic.partitions.length, "partition")} unavailable`, "bad"),
     ],
     ...stateCells(topic, unavailable),
-    duration(hasDueRecords(topic) ? state.ages.get(topic.id)?.ms : null),
-    duration(topic.inFlight ? topic.oldestLeaseMs : null),
-    count(topic.producedPerS),
-    count(topic.finishedPerS),
-    element("span", { class: failedPerS ? "bad" : "muted" }, count(failedPerS)),
-    size(topic.bytes),
+    lowerBound(duration(hasDueRecords(topic) ? state.ages.get(topic.id)?.ms : null), unavailable),
+    lowerBound(duration(topic.inFlight ? topic.oldestLeaseMs : null), unavailable),
+    atLeast(topic.producedPerS, unavailable),
+    atLeast(topic.finishedPerS, unavailable),
+    element("span", { class: failedPerS ? "bad" : "muted" }, atLeast(failedPerS, unavailable)),
+    lowerBound(size(topic.bytes), unavailable),
   ];
 }
 
@@ -320,12 +260,14 @@ function showSummary() {
 
   const total = (field) => (topics.length && topics.every((one) => one[field] == null) ? null : sum(topics, (one) => one[field]));
   const unavailable = total("unavailable");
+  const byState = statesText(states(topics.flatMap((one) => one.partitions)));
+  const [produced, finished, failed] = ["producedPerS", "finishedPerS", "failedPerS"].map((rate) => atLeast(total(rate), unavailable));
   show("summary",
     nodesTile(cluster),
     tile("Topics", count(topics.length),
       !unavailable && `${size(total("bytes"))} on disk`, false, unavailable && `partitions unavailable: ${count(unavailable)}`),
-    tile("Unfinished records", atLeast(total("unfinished"), unavailable), statesText(states(topics.flatMap((one) => one.partitions)))),
-    tile("Produced/s", atLeast(total("producedPerS"), unavailable), `${count(total("finishedPerS"))} finished/s, ${count(total("failedPerS"))} failed/s`));
+    tile("Unfinished records", atLeast(total("unfinished"), unavailable), byState && unavailable ? `at least ${byState}` : byState),
+    tile("Produced/s", produced, `${finished} finished/s, ${failed} failed/s`));
 }
 
 // --- Refreshing
@@ -340,7 +282,7 @@ async function refreshPart(id, path, take) {
 
 function showTrouble(failure) {
   $("trouble").hidden = !failure;
-  for (const id of ["moving", "summary", "charts", "topic-moving", "topic-charts", "partitions"]) $(id).classList.toggle("stale", Boolean(failure));
+  for (const id of ["moving", "redrives", "summary", "charts", "topic-moving", "topic-charts", "partitions", "lists"]) $(id).classList.toggle("stale", Boolean(failure));
   show("topic-trouble", failure && note(`${failure.message} Dimmed figures are out of date.`, "bad"));
   if (!failure) return show("updated", `as of ${new Date().toLocaleTimeString()}`);
   if (!state.cluster || !state.topics) show("updated");
@@ -364,6 +306,7 @@ async function refreshNodes() {
     state.cluster = withTroubles(cluster);
     showPlace(cluster);
     showNodes();
+    showAllMoves();
   });
   clearTimeout(lateTimer);
 
@@ -379,7 +322,7 @@ async function refresh() {
   const beganMs = performance.now();
   const failures = await Promise.all([
     refreshNodes(),
-    refreshPart("moves", "cluster/moves", (moves) => { state.moves = moves; showMoves(); }),
+    refreshPart("moves", "cluster/moves", (moves) => { state.moves = moves; showAllMoves(); }),
     refreshPart("topics", "topics", ({ topics }) => { state.topics = sample(topics); showTopics(); askAges(); }),
   ]);
   const failure = failures.find(Boolean);
@@ -394,6 +337,7 @@ async function refresh() {
   showSummary();
   show("charts", charts(ALL_TOPICS));
   if (!state.denied) askPlanner();
+  if (!failure) showFollowed(openedName);
   if (state.isOutdated) refresh();
 }
 
@@ -401,31 +345,62 @@ function refreshIfWatched() {
   if (!state.paused && !state.denied && !document.hidden) refresh();
 }
 
+function togglePause() {
+  state.paused = !state.paused;
+  show("pause", state.paused ? "Resume updates" : "Pause updates");
+  $("topic-paused").hidden = !state.paused;
+  refreshIfWatched();
+}
+
+// --- The address
+
 function turnTo(page) {
   state.page = page;
   showTopics();
+
+  const order = $("order").value;
+  keepInAddress(null, { filter: $("filter").value, order: order !== "name" && order, page: pageParameter(state.page) });
+}
+
+function turnBy(pages) {
+  turnTo(state.page + pages);
+  $("topics-title").scrollIntoView();
+}
+
+// Behind a topic, the overview stays as it is.
+function followAddress() {
+  const { name, query } = address();
+  noteArrival();
+  if (!name) {
+    $("filter").value = query.filter ?? "";
+    $("order").value = query.order;
+    $("order").value ||= "name";
+    state.page = pageOf(query);
+    showTopics();
+  }
+
+  changeView(() => openTopic(name, query));
+  showAllMoves();
+  showFollowed(openedName);
 }
 
 $("filter").oninput = $("order").onchange = () => turnTo(0);
-$("previous").onclick = () => turnTo(state.page - 1);
-$("next").onclick = () => turnTo(state.page + 1);
+$("previous").onclick = () => turnBy(-1);
+$("next").onclick = () => turnBy(1);
+$("all-moves").onclick = () => {
+  state.wantsAllMoves = !state.wantsAllMoves;
+  showAllMoves();
+};
 $("retry").onclick = refresh;
 $("rebalancing").onclick = () => void (state.isBalancingPaused != null && askRebalancing(state.isBalancingPaused));
 $("throttle").onclick = () => void (state.throttle && askThrottle(state.throttle));
-$("pause").onclick = () => {
-  state.paused = !state.paused;
-  show("pause", state.paused ? "Resume updates" : "Pause updates");
-  refreshIfWatched();
-};
+$("pause").onclick = $("topic-resume").onclick = togglePause;
 // A refresh that is running may have begun before the command.
 document.addEventListener("changed", () => {
   state.isOutdated = true;
   refresh();
 });
 document.onvisibilitychange = refreshIfWatched;
-window.onhashchange = () => {
-  followAddress();
-  showBanners();
-};
+window.onhashchange = followAddress;
 followAddress();
 refresh();

@@ -4,6 +4,7 @@
 const TIMEOUT_MS = 20_000;
 // A purge waits for the ingress WALs, and then for each owner.
 const COMMAND_TIMEOUT_MS = 90_000;
+const LISTED_MAX = 10;
 export const UNKNOWN = "–";
 
 // Keeps a proxy's prefix. Drops a login, which fetch refuses in a URL, and /go, whose topics have no figures.
@@ -14,8 +15,19 @@ const BASE = location.origin + location.pathname.replace(/\/go\/$/, "/");
 export const sum = (list, of) => list.reduce((total, one) => total + of(one), 0);
 const numbers = new Intl.NumberFormat("en", { maximumFractionDigits: 1 });
 export const count = (value) => (value == null ? UNKNOWN : numbers.format(value < 100 ? value : Math.round(value)));
-export const atLeast = (value, partial) => (partial && value != null ? "≥ " : "") + count(value);
+export const lowerBound = (figure, isPartial) => (isPartial && figure !== UNKNOWN ? `≥ ${figure}` : figure);
+export const atLeast = (value, isPartial) => lowerBound(count(value), isPartial);
 export const counted = (value, one, many = `${one}s`) => `${count(value)} ${value === 1 ? one : many}`;
+
+// As in "partitions 1, 4 and 7". Of a long list, only the start is named.
+export function listed(noun, items) {
+  const more = items.length - LISTED_MAX;
+  const named = present([items.slice(0, LISTED_MAX).map(String), more > 0 && `${count(more)} more`]);
+  return `${noun}${items.length > 1 ? "s" : ""} ${new Intl.ListFormat("en-GB").format(named)}`;
+}
+
+const SIZE_UNITS = ["B", "KiB", "MiB", "GiB", "TiB"].map((unit, power) => [unit, 1024 ** power]);
+const TIME_UNITS = [["ms", 1], ["s", 1e3], ["min", 6e4], ["h", 36e5], ["d", 864e5]];
 
 function scaled(value, units) {
   if (value == null) return UNKNOWN;
@@ -23,8 +35,20 @@ function scaled(value, units) {
   return `${count(value / factor)} ${unit}`;
 }
 
-export const size = (bytes) => scaled(bytes, ["B", "KiB", "MiB", "GiB", "TiB"].map((unit, power) => [unit, 1024 ** power]));
-export const duration = (ms) => scaled(ms, [["ms", 1], ["s", 1e3], ["min", 6e4], ["h", 36e5], ["d", 864e5]]);
+export const size = (bytes) => scaled(bytes, SIZE_UNITS);
+export const duration = (ms) => scaled(ms, TIME_UNITS);
+
+// What somebody has set is not rounded: 25 h is "1 d 1 h".
+export function exactDuration(ms) {
+  const parts = TIME_UNITS.map(([unit, factor], at) => {
+    const [, nextFactor] = TIME_UNITS[at + 1] ?? [null, Infinity];
+    const amount = Math.floor((ms % nextFactor) / factor);
+    return amount && `${count(amount)} ${unit}`;
+  });
+  return present(parts).reverse().join(" ");
+}
+
+export const exactSize = (bytes) => scaled(bytes, SIZE_UNITS.filter(([, factor]) => bytes % factor === 0));
 
 // --- Elements
 
@@ -48,25 +72,6 @@ export const gauge = (label, value, max) => element("progress", { "aria-label": 
 export const field = (label, control) => element("label", { class: "field" }, element("span", {}, label), control);
 export const pairs = (all) =>
   element("dl", { class: "pairs" }, all.map(([name, value]) => element("div", {}, element("dt", {}, name), element("dd", {}, value))));
-
-// A key of many kilobytes would bury the others.
-const KEY_MAX_CHARS = 120;
-// These would hide or reorder text, so that one key could pass for another.
-const UNSEEN = /(?! )[\p{C}\p{Z}\p{Default_Ignorable_Code_Point}]/u;
-
-const visible = (char) =>
-  (UNSEEN.test(char) ? element("span", { class: "warn" }, `\\u{${char.codePointAt(0).toString(16)}}`) : char);
-
-export function keyText({ key, key_encoding: encoding }) {
-  if (!key) return element("span", { class: "muted" }, key == null ? "no key" : "the empty key");
-  const chars = [...key];
-  const isCut = chars.length > KEY_MAX_CHARS;
-  const remarks = [encoding && "binary, in base64", isCut && `cut from ${count(chars.length)} characters`];
-  return [
-    element("code", { class: "key-text" }, chars.slice(0, KEY_MAX_CHARS).map(visible), isCut && "…"),
-    small(present(remarks).join(" · ")),
-  ];
-}
 
 // A button that is really disabled would lose the focus.
 export const enable = (id, isEnabled) => $(id).setAttribute("aria-disabled", !isEnabled);
@@ -214,11 +219,19 @@ async function carryOut(event) {
 }
 
 // A command that is on its way keeps the dialog open, to say how it has ended.
-export function dismiss(event) {
-  event?.preventDefault();
+function dismiss(event) {
+  event.preventDefault();
   if (asking.running) asking.isStopped = true;
   else $("ask").close();
 }
 
+// When the address changes, a question is dropped. A command goes on, above the view that `open` brings.
+export function changeView(open) {
+  $("ask").close();
+  open();
+  if (asking.running) $("ask").showModal();
+}
+
+window.addEventListener("beforeunload", (event) => asking.running && event.preventDefault());
 $("ask-form").onsubmit = carryOut;
 $("cancel").onclick = $("ask").oncancel = dismiss;

@@ -1,9 +1,9 @@
 // Sends dead letters back. The cluster runs the redrive of a whole topic, so the tab may close.
 // The matches of a search are sent by the tab, one after the other.
 
-import { unfinished } from "./figures.js";
+import { isUnavailable, unfinished } from "./figures.js";
 import { checkSameTopic, childrenNote } from "./orders.js";
-import { ask, askAfter, code, count, counted, element, gauge, getJson, goOn, json, note, sum, topicPath } from "./parts.js";
+import { ask, askAfter, code, count, counted, element, gauge, getJson, goOn, json, listed, note, show, sum, topicPath } from "./parts.js";
 
 // Destinations that the question describes.
 const NAMED_MAX = 10;
@@ -15,20 +15,50 @@ const STATUSES = { running: "is running", cancelling: "is stopping", cancelled: 
 export const redrivePath = (name) => `${topicPath(name)}/redrive`;
 const isActive = (redrive) => ["running", "cancelling"].includes(redrive?.status);
 
-export function redriveReport(redrive) {
+// The redrives that this tab has seen running, by their topics, until their ends were seen there.
+const followed = new Map();
+
+export function follow(name, redrive) {
+  if (isActive(redrive)) followed.set(name, redrive);
+  else if (followed.get(name)?.started_at_ms <= redrive?.started_at_ms) followed.delete(name);
+}
+
+// `wanted` does not count the records of the partitions that are left out.
+function outcome({ status, wanted, moved, left_out: leftOut }) {
+  if (!leftOut.length) return `${STATUSES[status]}: ${count(moved)} of ${counted(wanted, "record")} moved.`;
+  return `${STATUSES[status]}, but is incomplete: ${counted(moved, "record")} moved, and some partitions keep all theirs.`;
+}
+
+// A redrive whose topic was closed goes on in a banner of the overview.
+export async function showFollowed(openedName) {
+  for (const [name, before] of followed) {
+    if (name === openedName() || !isActive(before)) continue;
+    const { redrive } = await getJson(redrivePath(name)).catch((failure) => ({ redrive: failure.status !== 404 && before }));
+    if (followed.get(name) !== before) continue;
+    if (redrive) followed.set(name, redrive);
+    else followed.delete(name);
+  }
+
+  const link = (name) => element("a", { id: `redriving-${name}`, href: `#/${name}` }, name);
+  show("redrives", [...followed].map(([name, redrive]) => note(["The redrive of ", link(name), ` ${outcome(redrive)}`], "")));
+}
+
+export function redriveReport(redrive, topic) {
   if (!redrive) return null;
-  const { status, wanted, moved, stayed, failure, waits_for: waitsFor } = redrive;
+  const { status, wanted, moved, stayed, failure, waits_for: waitsFor, left_out: leftOut } = redrive;
   const since = new Date(redrive.started_at_ms).toLocaleString();
+  const mayRepeat = leftOut.length && !isActive(redrive) && topic?.unfinished && !topic.unavailable;
   return [
     element("div", { class: "bar" },
-      note(`The redrive of ${since} ${STATUSES[status]}: ${count(moved)} of ${counted(wanted, "record")} moved.`, ""),
+      note(`The redrive of ${since} ${outcome(redrive)}`, leftOut.length ? "bad" : ""),
       status === "running" && element("button", { id: "stop-redrive", "data-order": "stop-redrive" }, "Stop")),
     isActive(redrive) ? gauge("Records moved", moved, wanted) : !moved && note("No record went back.", "warn"),
     waitsFor && note(`It waits: ${waitsFor}`, "warn"),
     failure && note(failure, "bad"),
     Object.entries(redrive.moved_by_topic).map(([to, records]) => note(`${counted(records, "record")} went back to ${to}.`, "good")),
     Object.entries(stayed).map(([why, records]) => note(`${count(records)} stayed. ${why}`, "warn")),
-    redrive.left_out.map((why) => note(`A partition keeps its records: ${why}`, "bad")),
+    leftOut.map((why) => note(`A partition was left out: ${why}`, "bad")),
+    mayRepeat && note("All partitions answer now. Redrive again to send the rest.", "warn"),
   ];
 }
 
@@ -63,18 +93,21 @@ export const askRedrive = (name) => askAfter(`Redrive ${name}?`, async () => {
   if (isActive(redrive)) return { body: note(`A redrive of ${name} runs already. Wait for its end, or stop it.`, "warn") };
   const records = sum(from.partitions, unfinished);
   if (from.settings.paused) return { body: note(`${name} is paused, so it hands out no records. Resume it first.`, "warn") };
-  if (!records && from.partitions.every((one) => one.known)) return { body: note(`${name} has no unfinished record.`) };
+  const unavailable = from.partitions.filter(isUnavailable).map((one) => one.index);
+  if (!records && !unavailable.length) return { body: note(`${name} has no unfinished record.`) };
   const sources = from.dead_letter_sources;
   return {
     verb: "Redrive",
     body: [
       note(`This sends up to ${counted(records, "record")} back, each to the topic that it came from: ${
         sources.length > NAMED_MAX ? `one of ${count(sources.length)}` : sources.join(", ")}. They keep their keys and their producers' headers.`, ""),
+      unavailable.length && note(`The records of ${listed("partition", unavailable)} are unavailable. They are not counted, and will stay.`, "bad"),
       destinationWarnings(topics, name),
       note(["It goes on if this tab is closed. To choose records or another destination, use ", code("narad topic redrive"), "."]),
     ],
     act: async () => {
-      await json("POST", redrivePath(name));
+      const started = await json("POST", redrivePath(name));
+      follow(name, started.redrive);
     },
   };
 });

@@ -1,6 +1,6 @@
 // The schedules in a topic's dialog.
 
-import { UNKNOWN, badge, code, count, duration, element, note, small, table } from "./parts.js";
+import { UNKNOWN, badge, code, count, element, exactDuration, note, small, table } from "./parts.js";
 
 const SHOWN_MAX = 25;
 const VALUE_MAX_CHARS = 60;
@@ -29,7 +29,7 @@ function row(schedule) {
   const { name, cron, zone, paused, problem } = schedule;
   return [
     [name, paused && [" ", badge("paused", "warn")], small(problem, "warn")],
-    element("div", { class: "timing" }, cron ? [code(cron), small(zone)] : `every ${duration(schedule.every_ms)}`),
+    element("div", { class: "timing" }, cron ? [code(cron), small(zone)] : `every ${exactDuration(schedule.every_ms)}`),
     jobValue(schedule.job),
     clockTime(schedule.next_runs_ms[0], zone),
     clockTime(schedule.last_run_ms, zone),

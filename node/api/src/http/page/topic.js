@@ -1,19 +1,19 @@
 // The dialog of one topic. Its figures and consumers follow each refresh. Its records are read on request, since records
 // that scroll away cannot be read. So are its keys, since each row costs a read of the log.
 
-import { recordCard } from "./cards.js";
-import { STATE_HEADS, charts, states } from "./figures.js";
-import { LISTS, RECORDS_MAX, isAt, jobs, oneJob, statesOf, tail } from "./jobs.js";
+import { keepInAddress, leaveTopic, pageOf, pageParameter } from "./address.js";
+import { openRecord, recordCard } from "./cards.js";
+import { charts, isUnavailable, states } from "./figures.js";
+import { LISTS, RECORDS_MAX, isAt, jobs, oneJob, statesOf } from "./jobs.js";
 import { RECORD_ORDERS, askAboutRecord, askPause, askProduce, askPurge, askPurgeKey } from "./orders.js";
-import { consumerRow, indexesKeys, keysReport, marks, notices, partitionRow, setting } from "./overview.js";
+import { consumerRow, indexesKeys, keysReport, marks, notices, partitionsReport, setting } from "./overview.js";
 import {
-  $, code, count, counted, dismiss, element, enable, gauge, getJson, note, pairs, show, sum, table, topicPath, unreachedNotes,
+  $, atLeast, code, count, counted, element, enable, gauge, getJson, note, pairs, show, sum, table, topicPath, unreachedNotes,
 } from "./parts.js";
-import { askRedrive, askRedriveMatches, destinationWarnings, redrivePath, redriveReport, sendable, stopRedrive } from "./redrive.js";
+import { askRedrive, askRedriveMatches, destinationWarnings, follow, redrivePath, redriveReport, sendable, stopRedrive } from "./redrive.js";
 import { schedulesReport } from "./schedules.js";
+import { tail } from "./tail.js";
 
-// Partitions that the dialog shows and reads. Each read may bring 4 MiB.
-const PARTITIONS_MAX = 12;
 const CONSUMERS_MAX = 25;
 const KEYS_MAX = 20;
 // A search pauses once it holds so much, which bounds the tab's memory.
@@ -26,7 +26,8 @@ let topics = null;
 // Null while no topic is open. `list` is one of LISTS, "any" for all of them, "tail" for the end of
 // the log, or "one" for the record at `place`. `picked` is the list that the user asked for, and
 // `text` what to search it for. `tokens` lead to the pages so far, and `next` to the one after.
-// `read` is the topic as it was when the `shown` records were read.
+// `page` is the page of a search's matches. `read` is the topic as it was when the `shown` records
+// were read, and `lacked` the most partitions that were unavailable while they are incomplete.
 let view = null;
 export const openedName = () => view?.name;
 const opened = () => topics?.find((topic) => topic.name === view?.name);
@@ -35,8 +36,7 @@ const opened = () => topics?.find((topic) => topic.name === view?.name);
 
 function chosen(partitions) {
   const wanted = $("partition").value;
-  const all = partitions.filter((one) => !wanted || one.index === Number(wanted));
-  return all.sort((a, b) => b.hwm - a.hwm).slice(0, PARTITIONS_MAX).sort((a, b) => a.index - b.index);
+  return partitions.filter((one) => !wanted || one.index === Number(wanted));
 }
 
 const filledStates = (list, figures) => Object.keys(LISTS[list]).filter((state) => figures?.[state]);
@@ -45,7 +45,7 @@ const filledStates = (list, figures) => Object.keys(LISTS[list]).filter((state) 
 function listLabel(list, figures) {
   const filled = filledStates(list, figures);
   const named = filled.length ? filled : Object.keys(LISTS[list]).slice(0, 1);
-  const text = named.map((state) => LISTS[list][state] + (figures?.[state] == null ? "" : ` ${count(figures[state])}`)).join(", ");
+  const text = named.map((state) => LISTS[list][state] + (figures?.[state] == null ? "" : ` ${atLeast(figures[state], figures.unavailable)}`)).join(", ");
   return text[0].toUpperCase() + text.slice(1);
 }
 
@@ -61,10 +61,31 @@ function showFigures() {
   $("keys-part").hidden = !indexesKeys(topic);
   show("topic-charts", charts(topic.id));
   show("settings", pairs(Object.entries(topic.settings).filter(([name]) => name !== "max_acked_ahead").map(setting)));
-  const [shown, all] = [chosen(topic.partitions), topic.partitions.length];
-  show("partitions",
-    shown.length && table(["Partition", "Owner", ...STATE_HEADS, ">Next offset", ">Size"], shown.map(partitionRow)),
-    shown.length < all && note(`${count(shown.length)} of ${counted(all, "partition")}. Enter a number under Records to see another.`));
+  const partitions = chosen(topic.partitions);
+  show("partitions", partitionsReport(partitions),
+    partitions.length < topic.partitions.length && note("The number under Records hides the other partitions."));
+}
+
+// --- Outages
+
+const isOutage = (failure) => failure?.status === 0 || [502, 503, 504].includes(failure?.status);
+
+// A node may have gone since the topic was described, so what is incomplete lacks at least one partition.
+const lacking = (topic, isIncomplete) => (isIncomplete ? Math.max(1, topic?.partitions.filter(isUnavailable).length ?? 0) : 0);
+
+// Whether an incomplete `part` is worth reading again, because a partition is back.
+function isWorthRereading(part, topic) {
+  if (!part?.lacked) return false;
+  part.lacked = Math.max(part.lacked, topic.unavailable);
+  return topic.unavailable < part.lacked;
+}
+
+// A new search would forget which redrives are in doubt, and change the matches under a question.
+const mayRestart = ({ matches }) => !$("ask").open && !matches.some((job) => job.redriveFailure);
+
+function rereadAfterOutage(topic) {
+  if (isWorthRereading(view.keys, topic)) readKeys();
+  if (isWorthRereading(view, topic) && (!view.search || mayRestart(view.search))) readRecords();
 }
 
 // --- Consumers
@@ -76,7 +97,7 @@ async function readConsumers() {
   const shown = await getJson(`${topicPath(asked.name)}/consumers`).then(({ consumers, unreached }) => [
     consumers.length
       ? table(["Consumer", "User", "Address", ">Holds", ">Oldest lease", ">Acked/s", ">Last call"], consumers.slice(0, CONSUMERS_MAX).map(consumerRow))
-      : note("No consumer holds a record or has called lately."),
+      : note(`No consumer ${unreached.length ? "of the nodes that were reached " : ""}holds a record or has called lately.`),
     consumers.length > CONSUMERS_MAX && note(`The ${CONSUMERS_MAX} of ${count(consumers.length)} with the oldest leases.`),
     unreachedNotes(unreached, "so consumers may be missing"),
   ], (failure) => {
@@ -96,11 +117,12 @@ async function readKeys() {
   const reading = (view.readingKeys = Symbol());
   if (!$("keys").hasChildNodes()) show("keys", note("Reading…"));
   $("keys").classList.add("stale");
+  if (view.keys) view.keys.lacked = 0;
 
   const answer = await getJson(`${topicPath(view.name)}/keys?max=${KEYS_MAX}`).catch((failure) => ({ failure }));
   if (view?.readingKeys !== reading) return;
 
-  view.keys = { topic, rows: answer.keys };
+  view.keys = { topic, rows: answer.keys, lacked: lacking(topic, answer.unreached?.length || isOutage(answer.failure)) };
   $("keys").classList.remove("stale");
   show("keys", answer.failure ? note(answer.failure.message, "warn") : keysReport(answer, KEYS_MAX));
   show("read-keys", "List keys again");
@@ -129,7 +151,8 @@ async function readRedrive() {
   const { redrive } = await getJson(redrivePath(asked.name)).catch(() => ({ redrive: before }));
   Object.assign(asked, { redrive, isAskingRedrive: false });
   if (asked !== view) return;
-  show("redriven", redriveReport(redrive));
+  follow(asked.name, redrive);
+  show("redriven", redriveReport(redrive, opened()));
   if (before !== undefined && ["status", "started_at_ms"].some((name) => before?.[name] !== redrive?.[name])) readRecords();
 }
 
@@ -142,12 +165,14 @@ function showRecords(notes, records = []) {
 
   view.shown = records;
   $("records").classList.remove("stale");
-  show("records", notes, records.map((record) => recordCard(record, view.read, view.openDetails)));
+  show("records", notes, records.map((record) => recordCard(record, view.read, view.openDetails, view.text)));
 }
 
 function showPager(hasPrevious, hasNext) {
   $("records-pager").hidden = !hasPrevious && !hasNext;
-  show("earlier", $("newest").checked ? "Newer records" : "Earlier records");
+  // An address has only the token of its own page.
+  const knowsPrevious = view.search || view.tokens.length > 1 || !view.tokens[0];
+  show("earlier", !knowsPrevious ? "First page" : $("newest").checked ? "Newer records" : "Earlier records");
   show("later", $("newest").checked ? "Older records" : "Later records");
   enable("earlier", hasPrevious);
   enable("later", Boolean(hasNext));
@@ -164,8 +189,8 @@ const listQuery = () => ({ partition: $("partition").value, newest: $("newest").
 
 async function listPage({ name, list, tokens }) {
   const page = await jobs(name, list, { ...listQuery(), page_token: tokens.at(-1), max: RECORDS_MAX });
-  const none = `No record ${page.next || tokens.length > 1 ? "on this page " : ""}is ${anyOf.format(Object.values(statesOf(list)))}.`;
-  return { ...page, none };
+  const where = page.unreached.length ? "that was reached " : page.next || tokens.at(-1) ? "on this page " : "";
+  return { ...page, none: `No record ${where}is ${anyOf.format(Object.values(statesOf(list)))}.` };
 }
 
 function markList() {
@@ -182,12 +207,12 @@ async function readRecords() {
     showRecords(note("Reading…"));
     showPager();
   }
-  view.search = null;
+  Object.assign(view, { search: null, lacked: 0 });
   show("searched");
   markList();
   $("records").classList.add("stale");
 
-  let topic, notes, page;
+  let topic, notes, page, isIncomplete;
   try {
     topic = await getJson(topicPath(name));
     if (isOutdated()) return;
@@ -203,19 +228,36 @@ async function readRecords() {
       note(page.records.length ? `As of ${new Date().toLocaleTimeString()}. Reading them here takes no lease. ${page.remark ?? ""}` : page.none),
       unreachedNotes(page.unreached, "so its records are missing"),
       damageNote(page.skipped, "and not listed"),
+      page.warnings?.map((warning) => note(warning, "warn")),
     ];
+    isIncomplete = page.unreached.length || page.isPartial;
   } catch (failure) {
+    isIncomplete = isOutage(failure);
     notes = !isOutdated() && failureNote(failure);
   }
   if (isOutdated()) return;
 
-  Object.assign(view, { read: topic, next: page?.next });
+  Object.assign(view, { read: topic, next: page?.next, lacked: lacking(topic, isIncomplete) });
   showRecords(notes, page?.records);
-  showPager(tokens.length > 1, view.next);
+  showPager(Boolean(tokens.at(-1)), view.next);
 }
 
-function choose(list, place) {
-  Object.assign(view, { list, place, tokens: [""], next: "" });
+function keepAddress() {
+  const { name, list, place, text, tokens, page } = view;
+  keepInAddress(name, {
+    tab: list,
+    record: list === "one" && `${place.partition}:${place.offset}`,
+    partition: $("partition").value,
+    search: text,
+    newest: $("newest").checked,
+    from: tokens.at(-1),
+    page: pageParameter(page),
+  });
+}
+
+function choose(list, place, token = "", page = 0) {
+  Object.assign(view, { list, place, tokens: [token], next: "", page });
+  keepAddress();
   return readRecords();
 }
 
@@ -230,13 +272,15 @@ function turn(pages) {
   if ($(pages < 0 ? "earlier" : "later").ariaDisabled === "true") return;
 
   if (search) {
-    search.page += pages;
+    view.page = search.shownPage + pages;
     showSearch();
-  } else if (pages < 0 ? tokens.length > 1 : next) {
-    Object.assign(view, { tokens: pages < 0 ? tokens.slice(0, -1) : [...tokens, next], next: "" });
+  } else if (pages < 0 || next) {
+    const earlier = tokens.length > 1 ? tokens.slice(0, -1) : [""];
+    Object.assign(view, { tokens: pages < 0 ? earlier : [...tokens, next], next: "" });
     readRecords();
   }
-  $("lists").scrollIntoView({ block: "nearest" });
+  keepAddress();
+  $("lists").scrollIntoView();
 }
 
 // --- Searching
@@ -286,11 +330,11 @@ function showSearch() {
   }
 
   const lastPage = Math.max(0, Math.ceil(matches.length / RECORDS_MAX) - 1);
-  search.page = Math.min(search.page, lastPage);
+  const page = (search.shownPage = Math.min(view.page, lastPage));
   show("searched", searchProgress(search), failure && failureNote(failure),
     unreachedNotes([...search.unreached.values()], "so matches may be missing"), damageNote(search.skipped, "so matches may be missing"));
-  showRecords(!search.found && nothingFound(search), matches.slice(search.page * RECORDS_MAX, (search.page + 1) * RECORDS_MAX));
-  showPager(search.page > 0, search.page < lastPage);
+  showRecords(!search.found && nothingFound(search), matches.slice(page * RECORDS_MAX, (page + 1) * RECORDS_MAX));
+  showPager(page > 0, page < lastPage);
 }
 
 function startSearch(topic) {
@@ -300,7 +344,7 @@ function startSearch(topic) {
   const expected = sum(Object.keys(statesOf(list)), (state) => figures[state]);
 
   view.read = topic;
-  view.search = { text, list, query, expected, token: "", scanned: 0, skipped: 0, found: 0, matches: [], heldChars: 0, unreached: new Map(), page: 0 };
+  view.search = { text, list, query, expected, token: "", scanned: 0, skipped: 0, found: 0, matches: [], heldChars: 0, unreached: new Map() };
   continueSearch();
 }
 
@@ -309,6 +353,7 @@ async function continueSearch() {
   const { name, search } = view;
   const run = Symbol();
   const isStopped = () => view?.search !== search || search.run !== run;
+  if (isFull(search)) view.page = 0;
   if (isFull(search) || !search.matches.length) Object.assign(search, { matches: [], heldChars: 0 });
   Object.assign(search, { run, failure: null });
   showSearch();
@@ -329,6 +374,9 @@ async function continueSearch() {
       for (const missed of unreached) search.unreached.set(missed.node, missed);
       Object.assign(search, { token: next, isAtEnd: !next, atMs: Date.now() });
     }
+    // A search is too much work to be repeated for an outage that the topic's figures do not show.
+    if (search.unreached.size) view.lacked ||= view.read.partitions.filter(isUnavailable).length || opened()?.unavailable;
+    if (isOutage(failure) && !search.scanned) view.lacked = 1;
     if (failure || search.isAtEnd || isFull(search)) Object.assign(search, { run: null, failure });
     showSearch();
   }
@@ -378,15 +426,30 @@ export function showTopic(listed) {
   readConsumers();
   readSchedules();
   readRedrive();
+  rereadAfterOutage(opened());
 }
 
-export function followAddress() {
-  const [before, name] = [view?.name, location.hash.match(/^#\/([\w.-]+)$/)?.[1]];
+// Takes the records' view from the address. What makes no sense there is dropped from it.
+function restore(query) {
+  const { tab, search: text = "" } = query;
+  const [, partition, offset] = query.record?.match(/^(\d+):(\d+)$/) ?? [];
+  $("search").value = text;
+  $("newest").checked = Boolean(query.newest);
+
+  const picked = [...Object.keys(LISTS), "any"].includes(tab) ? tab : null;
+  Object.assign(view, { text, picked });
+  if (text) choose(picked ?? "any", null, "", pageOf(query));
+  else if (tab === "tail" || (tab === "one" && offset)) choose(tab, { partition, offset });
+  else choose(picked, null, picked ? query.from : "");
+}
+
+// Without a name, it only closes the open topic.
+export function openTopic(name, query) {
+  const before = view?.name;
   view = name ? { name, openDetails: new Set() } : null;
-  dismiss();
   $("topic").close();
   if (!view) return $(`open-${before}`)?.focus();
-  $("partition").value = "";
+  $("partition").value = query.partition ?? "";
   $("records-pager").hidden = true;
   for (const id of ["consumers", "records"]) show(id, note("Reading…"));
   show("redriven");
@@ -396,7 +459,7 @@ export function followAddress() {
   showTopic(topics);
   $("topic").showModal();
   $("topic").scrollTop = 0;
-  chooseWithoutSearch(null);
+  restore(query);
 }
 
 function orderAboutRecord(order) {
@@ -411,12 +474,13 @@ function pick(list) {
   choose(list);
 }
 
-$("close").onclick = $("topic").oncancel = () => {
-  history.replaceState(null, "", "#");
-  followAddress();
+$("close").onclick = $("topic").oncancel = (event) => {
+  event.preventDefault();
+  leaveTopic();
 };
 $("topic").onclick = ({ target: { dataset } }) => {
   if (dataset.order in RECORD_ORDERS) orderAboutRecord(dataset);
+  if (dataset.order === "open") openRecord(view.name, view.shown.find(isAt(dataset)), view.text);
   if (dataset.order === "purge-key") askPurgeKey(view.keys.topic, view.keys.rows[dataset.row]);
   if (dataset.order === "stop-search") stopSearch();
   if (dataset.order === "continue-search") continueSearch();
