@@ -104,7 +104,9 @@ def test_a_search_survives_a_visit_to_a_child_behind_a_prefix(browser: Browser, 
 
 
 @pytest.mark.parametrize("query", ["tab=nonsense", "tab=one", "tab=tail&search=job", "from=x&page=-1&partition=x"])
-def test_a_mangled_address_still_opens_its_topic(browser: Browser, node: Node, topic: str, name: str, query: str) -> None:
+def test_a_mangled_address_still_opens_its_topic(
+    browser: Browser, node: Node, topic: str, name: str, query: str
+) -> None:
     node.fill(topic, [{"payload": "job"}])
     with tab(browser, node) as page:
         page.goto(f"/#/{name}?{query}")

@@ -59,7 +59,7 @@ def test_tabs_and_lists_say_what_they_lack_and_are_read_again(browser: Browser, 
         with trio.without("n3"):
             ready.goto(f"/#/{name}")
             expect(ready.locator("#list-waiting")).to_have_text("Ready ≥ 0")
-            expect(ready.locator("#notices")).to_contain_text(f"Unavailable: partition {away}, of 3.")
+            expect(ready.locator("#notices")).to_contain_text(f"what is unavailable: partition {away}.")
             expect(ready.locator("#records")).to_contain_text("No record that was reached is ready")
             press(ready, "List keys")
             expect(ready.locator("#keys")).to_contain_text("Node n3 was not reached")
@@ -76,7 +76,7 @@ def test_tabs_and_lists_say_what_they_lack_and_are_read_again(browser: Browser, 
 
         for page in ready, last, found:
             expect(values(page)).to_have_text(["stranded"] * 3)
-            expect(page.locator("#topic")).not_to_contain_text(re.compile("not reached|cannot be read|Unavailable"))
+            expect(page.locator("#topic")).not_to_contain_text(re.compile("not reached|cannot be read|unavailable"))
         expect(ready.locator("#list-waiting")).to_have_text("Ready 3")
         expect(cell(ready, "keys", "ann", "Ready")).to_have_text("3")
 
@@ -111,7 +111,9 @@ def test_a_redrive_that_leaves_a_partition_out_is_incomplete(browser: Browser, t
 def test_twenty_partitions_hide_no_backlog_and_no_new_record(browser: Browser, alone: Node, name: str) -> None:
     topic = alone.create(name, 20)
     for partition in range(19):
-        old = [{"payload": f"old {partition} {n}", "timestamp_ms": 1_700_000_000_000 + n * 20 + partition} for n in (0, 1)]
+        old = [
+            {"payload": f"old {partition} {n}", "timestamp_ms": 1_700_000_000_000 + n * 20 + partition} for n in (0, 1)
+        ]
         alone.fill(topic, old, partition=partition)
     alone.fill(topic, [{"payload": "newest"}], partition=19)
 

@@ -6,7 +6,7 @@ import pytest
 from playwright.sync_api import Browser, expect
 
 from letters import jobs
-from nodes import Node
+from nodes import Node, until
 from pages import MARKUP, answer, cell, look, press, search, tab, values
 
 
@@ -44,7 +44,10 @@ def test_keys_that_differ_look_different(browser: Browser, node: Node, name: str
         "❤️👩‍👩‍👧": "❤️👩‍👩‍👧",
         "a\ufe0f": r"a\u{fe0f}",
     }
-    node.fill(node.create(name, **settings), [{"payload": "job", "key": key} for key in shown])
+    topic = node.create(name, **settings)
+    node.fill(topic, [{"payload": "job", "key": key} for key in shown])
+    # An ordered topic knows only the keys of the jobs that it has read for a consumer.
+    until(lambda: node.http.post(f"{topic}/leases?visibility=1h") and len(jobs(node, topic, "in_flight")) == len(shown))
 
     with tab(browser, node) as page:
         page.goto(f"/#/{name}")
@@ -58,8 +61,9 @@ def test_keys_that_differ_look_different(browser: Browser, node: Node, name: str
 
 @pytest.mark.parametrize("key", ["é" * 1_500, "é" * 500_000], ids=["3 kB", "1 MB"])
 def test_a_long_key_is_purged(browser: Browser, node: Node, name: str, key: str) -> None:
-    topic = node.create(name, ordered=True)
-    node.fill(topic, [{"payload": "a", "key": key}] * 2 + [{"payload": "b", "key": key + "é"}])
+    topic = node.create(name, fair=True)
+    for payload, its_key in ("a", key), ("a", key), ("b", key + "é"):
+        node.fill(topic, [{"payload": payload, "key": its_key}])
 
     with tab(browser, node) as page:
         page.goto(f"/#/{name}")

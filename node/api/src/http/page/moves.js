@@ -9,7 +9,7 @@ const FINISHED_MAX = 5;
 const BANNER_MOVES_MAX = 2;
 // A move that has spent so long on something other than copying says so.
 const STALL_MIN_MS = 10_000;
-const HEADS = ["Partition", "Phase", "Copied", "Ended", ">Speed", "Bottleneck", ">Time", ">Passes", ">Freeze", ">Ready after"];
+const HEADS = ["Partition", "Phase", "Copied", ">Ended", ">Speed", "Bottleneck", ">Time", ">Passes", ">Freeze", ">Ready after"];
 
 function bottleneckCell({ bottleneck, copy_times: times }) {
   if (!bottleneck) return UNKNOWN;

@@ -28,7 +28,7 @@ export function notices(topic) {
   const { settings, dead_letter_sources: sources, children } = topic;
   const unavailable = topic.partitions.filter(isUnavailable).map((one) => one.index);
   return [
-    unavailable.length && note(`Unavailable: ${listed("partition", unavailable)}, of ${count(topic.partitions.length)}. The figures count only the others.`, "bad"),
+    unavailable.length && note(`The figures leave out what is unavailable: ${listed("partition", unavailable)}.`, "bad"),
     settings.paused && note("It is paused: consumers get no records. Produce and acks go on.", "warn"),
     topic.retry && note([`${counted(topic.retry, "record is", "records are")} delayed for a retry. `,
       element("button", { id: "why-delayed", class: "link", "data-order": "why-delayed" }, "Show why")], "bad"),

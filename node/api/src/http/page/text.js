@@ -66,6 +66,7 @@ function copy(shown, text) {
   document.addEventListener("copy", put);
   const isCopied = document.execCommand("copy");
   document.removeEventListener("copy", put);
+  if (isCopied) getSelection().removeAllRanges();
   return isCopied;
 }
 
