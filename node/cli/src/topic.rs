@@ -412,12 +412,16 @@ fn settings(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
     };
 
     let visibility = settings.visibility_ms;
-    let visibility = unless_zero(visibility, units::format_millis(visibility), "default");
+    let visibility = unless_zero(
+        visibility,
+        units::format_exact_millis(visibility),
+        "default",
+    );
     out.write_line(format_args!("visibility  {visibility}"))?;
 
     let age = unless_zero(
         settings.retention_ms,
-        units::format_millis(settings.retention_ms),
+        units::format_exact_millis(settings.retention_ms),
         "any age",
     );
     let size = settings.retention_bytes;
@@ -447,7 +451,10 @@ fn settings(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
     {
         let span = match settings.dedup_until_done {
             true => "until done, whatever the window".into(),
-            false => format!("for {}", units::format_millis(settings.dedup_window_ms)),
+            false => format!(
+                "for {}",
+                units::format_exact_millis(settings.dedup_window_ms)
+            ),
         };
         out.write_line(format_args!(
             "dedup       {span}; {} dropped since the partitions were opened",

@@ -42,6 +42,8 @@ def test_keys_that_differ_look_different(browser: Browser, node: Node, name: str
         " a b": r"\u{20}a b",
         "a  b": r"a\u{20}\u{20}b",
         "❤️👩‍👩‍👧": "❤️👩‍👩‍👧",
+        "é": "é",
+        "e\u0301": r"e\u{301}",
         "a\ufe0f": r"a\u{fe0f}",
     }
     topic = node.create(name, **settings)
@@ -69,6 +71,7 @@ def test_a_long_key_is_purged(browser: Browser, node: Node, name: str, key: str)
         page.goto(f"/#/{name}")
         press(page, "List keys")
         press(page, "Purge the key of row 1")
+        expect(page.locator(".whole")).to_have_js_property("textContent", key)
         answer(page, "Purge")
         expect(page.get_by_role("status")).to_have_text("Purged 2 records.")
     assert [job["payload"] for job in jobs(node, topic)] == ["b"]

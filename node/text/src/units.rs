@@ -248,6 +248,20 @@ pub fn format_millis(ms: u64) -> String {
     }
 }
 
+/// As [`format_millis`], but never rounded, for a time that somebody has set.
+pub fn format_exact_millis(ms: u64) -> String {
+    let step_ms = match ms / 1_000 {
+        0 => 1,
+        1..60 => 100,
+        60..3_600 => 1_000,
+        _ => 60_000,
+    };
+    match ms.is_multiple_of(step_ms) {
+        true => format_millis(ms),
+        false => humantime::format_duration(std::time::Duration::from_millis(ms)).to_string(),
+    }
+}
+
 /// A whole number with its thousands set apart: `1,234,567`.
 pub fn format_count(number: u64) -> String {
     let digits = number.to_string();

@@ -12,11 +12,22 @@ const CHANGEABLE = SETTINGS.filter((name) => !ONLY_AT_CREATION.includes(name));
 
 function checkChanges(settings: TopicSettings): void {
   checkNames("alter", settings, CHANGEABLE);
+  if (Object.values(settings).every((value) => value === undefined)) {
+    throw new TypeError("alter needs at least one setting");
+  }
 
   // JSON has null for each of these, and a node would leave that setting as it is.
   for (const [name, value] of Object.entries(settings)) {
     if (JSON.stringify(value) === "null") throw new TypeError(`${name} cannot be ${value}`);
   }
+}
+
+/** The node's hint names a parameter of its HTTP interface. */
+function rethrowWithOwnHint(error: unknown): never {
+  if (!(error instanceof NaradError) || error.code !== "wouldDelete") throw error;
+
+  const loss = error.message.slice(0, -`; ${error.hint}`.length);
+  throw new NaradError(error.code, loss, "nothing was changed; { acceptLoss: true } does it");
 }
 
 export async function alter(
@@ -32,7 +43,8 @@ export async function alter(
   // Even false is sent. A node of 0.21.0 cannot check for a loss, and refuses this parameter.
   const path = `?accept_loss=${acceptLoss}`;
   const body = JSON.stringify(settingFields(settings));
-  const answer = await callTopic(source, { method: "PATCH", path, expects: "topic", body, signal });
+  const request = { method: "PATCH", path, expects: "topic", body, signal } as const;
+  const answer = await callTopic(source, request).catch(rethrowWithOwnHint);
 
   const { name, warnings = [] } = answer.lines[0] as { name: string; warnings?: string[] };
   for (const warning of warnings) logToStandardError(`topic ${name}: ${warning}`);

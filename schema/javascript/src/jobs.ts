@@ -2,6 +2,7 @@
 
 import { checkNames } from "./checks.js";
 import type { Message } from "./codec.js";
+import { describeUntil } from "./counts.js";
 import { leftOut, NaradError } from "./errors.js";
 import { callTopic, type Source } from "./source.js";
 import { StoredJob } from "./stored.js";
@@ -77,6 +78,9 @@ export async function* listJobs<Data>(
   if (!NODE_STATES.has(options.state)) {
     throw new TypeError("state is ready, inFlight or delayed; list a dead-letter topic for failed");
   }
+
+  // A confirmed job can still be in an ingress WAL, as during a move, where no listing sees it.
+  await describeUntil(source, options.signal, ({ undispatched }) => undispatched === 0);
 
   const unreached = new Map<string, Unreached>();
   let damaged = 0;

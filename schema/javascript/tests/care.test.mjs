@@ -55,6 +55,34 @@ test("one node", async (t) => {
     });
   }
 
+  /** The next description of the topic gets these fields. */
+  async function describeOnce(name, change) {
+    const described = await nodes.describe(name);
+    balancer.intercept = (path, outgoing) => {
+      if (path !== `/v1/topics/${name}`) return false;
+
+      balancer.intercept = undefined;
+      const body = JSON.stringify({ ...described, ...change(described) });
+      return outgoing.writeHead(200, { "content-type": "application/json" }).end(body);
+    };
+  }
+
+  await t.test("an owner that was late once is asked again", async () => {
+    const queue = await make("late", numbered(2), { partitions: 1 });
+    await describeOnce("late", (was) => ({ partitions: [{ ...was.partitions[0], known: false }] }));
+
+    assert.equal((await queue.counts()).ready, 2);
+  });
+
+  await t.test("a listing waits for jobs that are on their way", async () => {
+    const queue = await make("arriving", numbered(2));
+    const before = balancer.count(/topics\/arriving$/);
+    await describeOnce("arriving", () => ({ undispatched: 1 }));
+
+    await listed(queue);
+    assert.equal(balancer.count(/topics\/arriving$/) - before, 2);
+  });
+
   await t.test("jobs in each state", async (t) => {
     const queue = await make("states", numbered(2), { partitions: 1, retryBackoff: "1h" });
     const held = new Promise((resolve) => t.after(resolve));
@@ -208,7 +236,8 @@ test("one node", async (t) => {
     for (let count = 0; count < 6; count++) await queue.add("x".repeat(300_000));
     await nodes.untilSettled("lossy");
 
-    await assert.rejects(queue.alter({ retentionBytes: 100_000 }), { code: "wouldDelete" });
+    const refusal = { code: "wouldDelete", message: /^[^?]*acceptLoss: true/ };
+    await assert.rejects(queue.alter({ retentionBytes: 100_000 }), refusal);
     await queue.alter({ retentionBytes: 100_000 }, { acceptLoss: true });
   });
 
@@ -222,7 +251,7 @@ test("one node", async (t) => {
     for (const options of [{ state: "failed" }, { start: 0 }, "failed"]) {
       await assert.rejects(listed(queue, options), TypeError);
     }
-    for (const settings of [{ ordered: true }, { maxLeases: NaN }, { deadLetter: null }]) {
+    for (const settings of [{}, { ordered: true }, { maxLeases: NaN }, { deadLetter: null }]) {
       await assert.rejects(queue.alter(settings), TypeError);
     }
     await assert.rejects(queue.alter({ fair: true }, { acceptLoss: "no" }), TypeError);

@@ -7,7 +7,7 @@ use narad_base::messages::trim::{TrimObstacle, UntrimmedPartition};
 use narad_core::access::Operation;
 use narad_core::meta::MetaState;
 use narad_core::plural::count_with_noun;
-use narad_text::units::format_millis;
+use narad_text::units::{format_count, format_millis};
 use narad_wire::client::Trimmed;
 use narad_wire::error::WireFault;
 use serde_json::json;
@@ -67,12 +67,19 @@ impl Api {
 /// Names an obstacle by what ends it.
 fn end_of(obstacle: TrimObstacle, state: &MetaState) -> String {
     match obstacle {
-        TrimObstacle::Unfinished { first, last } if first == last => {
-            format!("record {first} is finished, since a trim deletes only whole segments")
-        }
-        TrimObstacle::Unfinished { first, last } => {
+        TrimObstacle::Unfinished {
+            first,
+            due_in_ms,
+            others,
+        } => {
+            let due = due_in_ms.map(|ms| format!(" (due in {})", format_millis(ms)));
+            let due = due.unwrap_or_default();
+            let verb = match others {
+                0 => "is".to_owned(),
+                _ => format!("and {} more are", format_count(others)),
+            };
             format!(
-                "records {first} to {last} are finished, since a trim deletes only whole segments"
+                "record {first}{due} {verb} finished; --delete-acked can free acked ones sooner"
             )
         }
         TrimObstacle::Child { child, delay_ms } => {

@@ -31,8 +31,10 @@ pub enum TrimObstacle {
     Unfinished {
         /// The oldest unfinished record.
         first: Offset,
-        /// The segment's last record.
-        last: Offset,
+        /// The time until that record is due, if it is delayed.
+        due_in_ms: Option<u64>,
+        /// The number of the segment's other unfinished records.
+        others: u64,
     },
     /// A child has not copied all its records.
     Child {

@@ -2,7 +2,7 @@
 
 use narad_core::meta::{BadRate, Rate, Setting};
 use narad_text::units::{
-    format_count, format_millis, format_size, normalize_backoff_text, parse_ms, parse_size,
+    format_count, format_exact_millis, format_size, normalize_backoff_text, parse_ms, parse_size,
 };
 use narad_text::user_input::number::parse_integer;
 use narad_wire::view::Settings;
@@ -70,7 +70,7 @@ macro_rules! parser {
 /// Formats a parsed value with its unit.
 macro_rules! shown {
     (MS, $value:ident) => {
-        amount_or_default(*$value, format_millis)
+        amount_or_default(*$value, format_exact_millis)
     };
     (SIZE, $value:ident) => {
         amount_or_default(*$value, format_size)

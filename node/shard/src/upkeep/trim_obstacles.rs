@@ -2,9 +2,10 @@
 //! nothing.
 
 use crate::partition::Partition;
+use narad_base::clock::mono_ms;
 use narad_base::messages::trim::{TrimObstacle, UntrimmedPartition};
 use narad_core::fanout::first_offset_needed_by_children;
-use narad_core::ids::Offset;
+use narad_core::leases::{JobState, OffsetRange};
 use narad_core::manifest::SegmentState;
 use narad_core::meta::Topic;
 
@@ -30,9 +31,22 @@ pub(super) fn find(partition: &Partition, topic: &Topic) -> Option<UntrimmedPart
 
 fn unfinished(partition: &Partition, segment: &SegmentState) -> Option<TrimObstacle> {
     let first = partition.log.frontier().max(partition.log.start());
-    (first < segment.end).then(|| TrimObstacle::Unfinished {
+    if first >= segment.end {
+        return None;
+    }
+
+    let table = partition.leases.borrow();
+    let up_to = |to| OffsetRange { from: first, to };
+    let with_fresh = false;
+    let delayed = table
+        .list_unfinished_jobs(up_to(first.plus(1)), with_fresh, mono_ms())
+        .find(|job| job.state == JobState::Delayed);
+    let count = table.unfinished_count_within(up_to(segment.end));
+
+    Some(TrimObstacle::Unfinished {
         first,
-        last: Offset(segment.end.0 - 1),
+        due_in_ms: delayed.map(|job| job.due_in_ms),
+        others: count.saturating_sub(1),
     })
 }
 

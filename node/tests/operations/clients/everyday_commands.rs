@@ -181,6 +181,15 @@ fn a_redrive_moves_batches_however_few_leases_its_topic_gives_to_workers() {
 }
 
 #[test]
+fn a_time_that_was_set_is_shown_exactly() {
+    let mut cluster = founders("daily-exact", 1, &[]);
+    let server = with_topic(&mut cluster);
+    ok(&server, &words("topic alter t --visibility-ms 90500ms"));
+
+    says(&ok(&server, &words("topic describe t")), &["1m 30s 500ms"]);
+}
+
+#[test]
 fn trim_keeps_what_a_consumer_or_a_child_lacks() {
     let mut cluster = founders("daily-trim", 1, &[]);
     let server = with_topic(&mut cluster);

@@ -45,8 +45,19 @@ fn unfinished_records_are_named() {
 
     says(
         &reason(&server),
-        &["t/0", "until records 7 to 9 are finished"],
+        &["t/0", "until record 7 and 2 more are finished"],
     );
+}
+
+#[test]
+fn a_delayed_record_is_named_with_its_time() {
+    let (_cluster, server) = with_empty_topic("trim-delayed", 1);
+    produce(&server, "t --delay 330m", &numbered("later", 1));
+    wait_settled(&server);
+    produce(&server, "t", &numbered("r", 5));
+    run(&server, "consume t --follow --count 5");
+
+    says(&reason(&server), &["record 0 (due in 5h", ") is finished"]);
 }
 
 #[test]

@@ -2,11 +2,9 @@
 
 import { skipRates } from "./figures.js";
 import { ask, askAfter, counted, element, field, json, lines, note, request, topicPath, unreachedNotes } from "./parts.js";
-import { keyText } from "./text.js";
+import { KEY_MAX_CHARS, keyText, wholeText } from "./text.js";
 
 const MIB = 1024 ** 2;
-// Keys that are cut alike in their list can be told apart before a purge.
-const PURGED_KEY_MAX_CHARS = 4_000;
 const input = (tag, attributes) => element(tag, { autocapitalize: "off", autocomplete: "off", spellcheck: false, ...attributes });
 
 function parseHeaders(text) {
@@ -74,7 +72,11 @@ const base64 = (text) => btoa(Array.from(new TextEncoder().encode(text), (byte) 
 // The key goes in the body, since a long one does not fit into a URL.
 export function askPurgeKey(topic, row) {
   const parameters = { key: row.key_encoding ? row.key : base64(row.key), key_encoding: "base64" };
-  const subject = note(["Only records with this key, in all partitions: ", keyText(row, PURGED_KEY_MAX_CHARS)], "");
+  const subject = [
+    note(["Only records with this key, in all partitions: ", keyText(row)], ""),
+    // Keys that are cut alike in their list can be told apart here.
+    row.key.length > KEY_MAX_CHARS && wholeText("The whole key", row.key),
+  ];
   askAfter(`Purge one key of ${topic.name}?`, () => purgeQuestion(topic, "purge-key", parameters, subject));
 }
 

@@ -3,7 +3,7 @@
 import { count, element, present, small } from "./parts.js";
 
 // A key of many kilobytes would bury the others.
-const KEY_MAX_CHARS = 120;
+export const KEY_MAX_CHARS = 120;
 // An emoji counts as one character, although it has joiners and selectors that are otherwise spelled out.
 const CHARACTERS = /\p{RGI_Emoji}|./gsv;
 const EMOJI = /^\p{RGI_Emoji}$/v;
@@ -12,20 +12,22 @@ const UNSEEN = /[\p{C}\p{Z}\p{Default_Ignorable_Code_Point}]/u;
 // The text that an excerpt shows before a match.
 const LEAD_CHARS = 200;
 
-// A space is seen only if it stands alone between two other characters.
+// A space is seen only if it stands alone between two other characters. An accent after its letter looks like the accented letter.
 function isSeen(char, at, chars) {
   if (char === " ") return [chars[at - 1], chars[at + 1]].every((other) => other && other !== " ");
+  const pair = (chars[at - 1] ?? "") + char;
+  if (/\p{M}/u.test(char) && pair.normalize().length < pair.length) return false;
   return EMOJI.test(char) || !UNSEEN.test(char);
 }
 
 const spelled = (char) => element("span", { class: "warn" }, `\\u{${char.codePointAt(0).toString(16)}}`);
 
-export function keyText({ key, key_encoding: encoding }, most = KEY_MAX_CHARS) {
+export function keyText({ key, key_encoding: encoding }) {
   if (!key) return element("span", { class: "muted" }, key == null ? "no key" : "the empty key");
 
   const chars = [];
   for (const [char] of key.matchAll(CHARACTERS)) {
-    if (chars.length === most) break;
+    if (chars.length === KEY_MAX_CHARS) break;
     chars.push(char);
   }
 
