@@ -52,7 +52,7 @@ fn unfinished_records_are_named() {
 #[test]
 fn a_delayed_record_is_named_with_its_time() {
     let (_cluster, server) = with_empty_topic("trim-delayed", 1);
-    produce(&server, "t --delay 330m", &numbered("later", 1));
+    run(&server, "produce t --count 1 --size 8B --delay 330m");
     wait_settled(&server);
     produce(&server, "t", &numbered("r", 5));
     run(&server, "consume t --follow --count 5");
@@ -73,8 +73,8 @@ fn a_child_is_named_with_its_delay() {
 fn a_dedup_window_is_named_with_its_end() {
     let (_cluster, server) = with_empty_topic("trim-ids", 1);
     run(&server, "topic alter t --dedup-window 330m");
-    produce(&server, "t --dedup-id once", &numbered("r", 1));
-    wait_consumed(&server, "t", &numbered("r", 1));
+    run(&server, "produce t --count 1 --size 8B --dedup-id once");
+    run(&server, "consume t --follow --count 1");
 
     says(&reason(&server), &["dedup ids ends, in about 5h"]);
 }
@@ -102,11 +102,8 @@ fn many_partitions_are_counted() {
     let (_cluster, server) = with_empty_topic("trim-many", 1);
     run(&server, "topic create wide --partitions 5");
     for partition in 0..5 {
-        produce(
-            &server,
-            &format!("wide --partition {partition}"),
-            &numbered("r", 1),
-        );
+        let command = format!("produce wide --count 1 --size 8B --partition {partition}");
+        run(&server, &command);
     }
     wait_settled(&server);
 
