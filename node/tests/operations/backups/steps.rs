@@ -118,7 +118,9 @@ fn a_log_or_a_wal_that_loses_its_pin_fails_the_backup() {
     run(&server, "topic create far --partitions 1");
     gather(&cluster.nodes[0], &["far"], "n2");
 
-    for (topic, lost) in [("t", "partition t/0"), ("far", "an ingress WAL")] {
+    // The limit can also fail a log's write in the background, and a backup names a log before a
+    // WAL. So the WAL goes first, while this node has no log.
+    for (topic, lost) in [("far", "an ingress WAL"), ("t", "partition t/0")] {
         let pid = cluster.nodes[0].pid();
         let addr = cluster.nodes[0].http_addr();
         let call = format!("POST /v1/topics/{topic}/produce");
