@@ -110,6 +110,12 @@ impl ControlCore {
         }
 
         for member in state.members.values().filter(|member| member.has_address()) {
+            // A node with a new disk leaves Raft before it registers. If it were admitted in
+            // between, its old process could confirm entries that the new disk lacks.
+            if self.registering.borrow().contains(&member.id) {
+                continue;
+            }
+
             let id = member.id.clone();
             let addr = member.addr.clone();
             match membership.peer(member.id.as_str()) {
