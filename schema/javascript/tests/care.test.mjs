@@ -80,7 +80,8 @@ test("one node", async (t) => {
     await describeOnce("arriving", () => ({ undispatched: 1 }));
 
     await listed(queue);
-    assert.equal(balancer.count(/topics\/arriving$/) - before, 2);
+    // The balancer counts only the second description, which it has passed on.
+    assert.equal(balancer.count(/topics\/arriving$/) - before, 1);
   });
 
   await t.test("jobs in each state", async (t) => {
@@ -148,8 +149,9 @@ test("one node", async (t) => {
   });
 
   await t.test("a listing that has passed damaged records throws", async (t) => {
+    const queue = await make("damaged", []);
     answer(t, /jobs/, () => 200, { jobs: [], next_page_token: "", skipped: 1, unreached: [] });
-    await assert.rejects(listed(new Queue("any", { connection })), { code: "incomplete" });
+    await assert.rejects(listed(queue), { code: "incomplete" });
   });
 
   await t.test("a dead letter tells why it has failed", async () => {
