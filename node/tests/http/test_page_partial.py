@@ -76,7 +76,7 @@ def test_tabs_and_lists_say_what_they_lack_and_are_read_again(browser: Browser, 
 
         for page in ready, last, found:
             expect(values(page)).to_have_text(["stranded"] * 3)
-            expect(page.locator("#topic")).not_to_contain_text(re.compile("not reached|cannot be read|unavailable"))
+            expect(page.locator("#topic")).not_to_contain_text(re.compile("not reached|cannot be read|leave out"))
         expect(ready.locator("#list-waiting")).to_have_text("Ready 3")
         expect(cell(ready, "keys", "ann", "Ready")).to_have_text("3")
 
